@@ -25,7 +25,7 @@ mod store;
 mod targets;
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
@@ -38,12 +38,14 @@ pub use matrix::{
 pub use report::{After, Report, Wait};
 
 use crate::disk::Device;
-use crate::etcd::Etcd;
+use crate::harness::sync_disks;
 use crate::load::Load;
 use crate::machine::Machine;
+use crate::rounds::in_turns;
 use crate::zookeeper::ZooKeeper;
-use crate::{Failure, workload};
+use crate::{Failure, Harness, workload};
 use cell::Home;
+use counters::Counters;
 use store::Store;
 
 /// How many times as long as the others a sustained configuration is measured.
@@ -56,19 +58,12 @@ const FAILOVER_PARTITIONS: [u32; 2] = [1, 8];
 /// The settings of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The server binary.
-    pub server: PathBuf,
-    /// The etcd to compare with, if any.
-    pub etcd: Option<Etcd>,
     /// Another Kontiki program to compare with, if any.
     pub baseline: Option<PathBuf>,
     /// The ZooKeeper to compare with, if any.
     pub zookeeper: Option<ZooKeeper>,
     /// The path of the report in JSON.
     pub out: PathBuf,
-    /// The directory in which the run creates a temporary subdirectory for its data. Only that
-    /// subdirectory is removed at the end.
-    pub directory: PathBuf,
     /// The cells (benchmark configurations) that are measured in every round.
     pub cells: Vec<Cell>,
     /// The benchmark configurations that are measured in the first round only.
@@ -92,9 +87,9 @@ pub struct Plan {
 
 impl Plan {
     /// Returns whether the system behind an access path is available.
-    pub fn has(&self, way: Way) -> bool {
+    pub fn has(&self, harness: &Harness<'_>, way: Way) -> bool {
         match way {
-            Way::Etcd => self.etcd.is_some(),
+            Way::Etcd => harness.etcd.is_some(),
             Way::Baseline => self.baseline.is_some(),
             Way::Zookeeper => self.zookeeper.is_some(),
             Way::Grpc | Way::Client | Way::Embedded | Way::Floor => true,
@@ -141,45 +136,34 @@ fn blocks(cells: impl Iterator<Item = Cell>) -> Vec<Block> {
 
 /// Runs the comparison. A failure is reported, and the run continues. The report is written after
 /// each cluster, so an interrupted run keeps its results.
-pub async fn run(plan: &Plan, progress: &dyn Fn(&str)) -> Result<Report, Failure> {
+pub async fn run(plan: &Plan, harness: &Harness<'_>) -> Result<Report, Failure> {
     let started = Instant::now();
-    let directory = tempfile::Builder::new().prefix("kontiki-bench-").tempdir_in(&plan.directory);
-    let directory = directory
-        .map_err(Failure::doing(format!("making a directory in {}", plan.directory.display())))?;
-    let report = Report::new(plan, Machine::look(directory.path(), &plan.server)?);
-    let mut run = Run {
-        plan,
-        progress,
-        directory: directory.path(),
-        started,
-        report,
-        zookeepers: BTreeMap::new(),
-    };
+    let report = Report::new(plan, harness, Machine::look(&harness.directory, &harness.server)?);
+    let mut run = Run { plan, harness, started, report, zookeepers: BTreeMap::new() };
     run.save()?;
 
-    for round in 1..=plan.rounds {
-        let once = plan.once.iter().filter(|_| round == 1);
-        let asked = plan.cells.iter().chain(once).filter(|cell| plan.has(cell.way));
-        for block in blocks(asked.copied()) {
-            let measured = run.block(&block, round).await;
-            run.report.note_failure(
-                &format!("round {round}, {}", block.cells[0].answered_by()),
-                measured,
-                progress,
-            );
-            run.save()?;
+    // A turn is all the configurations of one cluster. Their results go straight to the report.
+    let has = |cell: &Cell| plan.has(harness, cell.way);
+    let first = blocks(plan.cells.iter().chain(&plan.once).copied().filter(has));
+    let later = blocks(plan.cells.iter().copied().filter(has));
+    let turns: Vec<_> = (0..first.len()).collect();
+    let measure = async |round, at: usize| {
+        if let Some(block) = if round == 1 { first.get(at) } else { later.get(at) } {
+            let measured = run.block(block, round).await;
+            let what = format!("round {round}, {}", block.cells[0].answered_by());
+            run.report.note_failure(&what, measured, harness.say);
         }
-    }
+        run.save().map(Some)
+    };
+    in_turns(plan.rounds, &turns, measure).await?;
     run.zookeepers.clear();
 
-    for partitions in &plan.idle {
-        progress(&format!("three idle nodes with {partitions} partitions"));
-        let directory = tempfile::tempdir_in(directory.path())
-            .map_err(Failure::doing("making a directory for a cluster"))?;
-        let measured = idle::measure(plan, *partitions, directory.path())
-            .await
-            .map(|idle| run.report.idle.push(idle));
-        run.report.note_failure(&format!("idle with {partitions} partitions"), measured, progress);
+    for &partitions in &plan.idle {
+        harness.say(&format!("three idle nodes with {partitions} partitions"));
+        let measured =
+            idle::measure(harness, partitions).await.map(|idle| run.report.idle.push(idle));
+        let what = format!("idle with {partitions} partitions");
+        run.report.note_failure(&what, measured, harness.say);
         run.save()?;
     }
     Ok(run.report)
@@ -188,8 +172,7 @@ pub async fn run(plan: &Plan, progress: &dyn Fn(&str)) -> Result<Report, Failure
 /// A comparison in progress.
 struct Run<'a> {
     plan: &'a Plan,
-    progress: &'a dyn Fn(&str),
-    directory: &'a Path,
+    harness: &'a Harness<'a>,
     started: Instant,
     report: Report,
     /// The ZooKeeper clusters that are warmed up, by the size of their values.
@@ -213,10 +196,7 @@ impl Run<'_> {
                 ms,
             });
         }
-        // Sync now, or the kernel would write back the loaded keys during the first measurements.
-        tokio::task::spawn_blocking(nix::unistd::sync)
-            .await
-            .map_err(Failure::doing("waiting for the disk"))?;
+        sync_disks().await?;
 
         for cell in &block.cells {
             let what = format!(
@@ -227,10 +207,10 @@ impl Run<'_> {
             );
             let window = self.plan.window * if cell.is_sustained { SUSTAINED_WINDOWS } else { 1 };
             let measured = self.turn(&mut store, cell, round, window).await.map(|measurement| {
-                (self.progress)(&format!("{what}: {}", measurement.line()));
+                self.harness.say(&format!("{what}: {}", measurement.line()));
                 self.report.add(*cell, measurement);
             });
-            self.report.note_failure(&what, measured, self.progress);
+            self.report.note_failure(&what, measured, self.harness.say);
         }
 
         let result = if block.has_failover() {
@@ -241,7 +221,7 @@ impl Run<'_> {
         if block.home == Home::Zookeeper {
             self.zookeepers.insert(block.value_bytes, store);
         } else {
-            store.stop().await;
+            store.cluster.stop().await;
         }
         result
     }
@@ -251,20 +231,20 @@ impl Run<'_> {
         let Some(zookeeper) =
             self.plan.zookeeper.as_ref().filter(|_| block.home == Home::Zookeeper)
         else {
-            return Store::start(self.plan, block, self.directory).await;
+            return Store::start(self.plan, self.harness, block).await;
         };
         if let Some(store) = self.zookeepers.remove(&block.value_bytes) {
             return Ok(store);
         }
 
         // Many callers make the code hot quickly, and a single one takes other branches.
-        let mut store = Store::start(self.plan, block, self.directory).await?;
+        let mut store = Store::start(self.plan, self.harness, block).await?;
         let steps = [64, 1, 64, 64, 1];
         for clients in steps {
             let cell = Cell { clients, rate: None, ..block.cells[0] };
             let measurement =
                 self.turn(&mut store, &cell, 0, zookeeper.warm_up / steps.len() as u32).await?;
-            (self.progress)(&format!(
+            self.harness.say(&format!(
                 "warm-up of ZooKeeper, {}: {}",
                 cell.question(),
                 measurement.line()
@@ -283,7 +263,7 @@ impl Run<'_> {
         let connections = timeout(OVERDUE_MAX, store.connect(cell))
             .await
             .map_err(Failure::doing("connecting"))??;
-        let device = Device::under(self.directory);
+        let device = Device::under(&self.harness.directory);
         let load = Load {
             connections: &connections,
             keyspace: &store.keyspace,
@@ -293,24 +273,24 @@ impl Run<'_> {
             rate: cell.rate.map(f64::from),
             warm_up: self.plan.warm_up,
             window,
-            servers: &store.pids(),
+            servers: &store.cluster.pids(),
             device: device.as_ref(),
             seed: self.plan.seed.wrapping_add(u64::from(round)),
         };
 
         // The counters are read while no call is in flight, so they match the number of completed
         // calls.
-        let before = store.counters().await;
+        let before = Counters::read(&store.cluster).await;
         let tally = timeout(load.warm_up + window + OVERDUE_MAX, load.run()).await;
         let tally = tally.map_err(Failure::doing("waiting for the last calls"))??;
-        let counted = store.counters().await.since(before);
+        let counted = Counters::read(&store.cluster).await.since(before);
         Ok(Measurement::new(round, &tally, counted, store.leading_nodes().await))
     }
 
     async fn kills(&mut self, store: &mut Store, cell: &Cell) -> Result<(), Failure> {
         for _ in 0..self.plan.kills {
-            let ms = store.kill_leader().await?;
-            (self.progress)(&format!(
+            let ms = kill::kill_leader(&mut store.cluster).await?;
+            self.harness.say(&format!(
                 "{}: no writes for {ms:.0} ms after SIGKILL of a leader",
                 cell.answered_by()
             ));
@@ -326,8 +306,8 @@ impl Run<'_> {
             return Ok(());
         }
         for _ in 0..self.plan.kills {
-            let ms = store.pause_leader().await?;
-            (self.progress)(&format!(
+            let ms = kill::pause_leader(&mut store.cluster).await?;
+            self.harness.say(&format!(
                 "{}: a put waited {ms:.0} ms after SIGSTOP of a leader",
                 cell.answered_by()
             ));

@@ -16,8 +16,6 @@ mod service;
 mod sql;
 mod users;
 
-use std::error::Error;
-use std::path::Path;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum as _};
@@ -25,14 +23,15 @@ use clap::{Args, ValueEnum as _};
 use self::calls::Call;
 use self::service::Service;
 use self::sql::Sql;
-use crate::Failure;
-use crate::figure::{Figure, Limit, Spread};
-use crate::postgres::{HOW_TO_INSTALL, Postgres};
+use crate::cluster::{Cluster, System};
+use crate::figure::{Figure, Limit};
+use crate::harness::sync_disks;
+use crate::processes::{Layout, NODES};
+use crate::rounds::{Results, in_turns};
+use crate::{Failure, Harness, Outcome};
 
 /// The number of callers for which the targets hold.
 const TARGET_CALLERS: u32 = 64;
-
-type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
 /// The options of `bench everyday`.
 #[derive(Debug, Args)]
@@ -87,83 +86,74 @@ impl Plan {
     }
 }
 
-/// Runs the benchmark, with its data below `directory`.
-pub async fn run(
-    plan: &Plan,
-    postgres: Option<&Postgres>,
-    directory: &Path,
-    say: &dyn Fn(&str),
-) -> Result<Vec<Figure>, Failure> {
+#[derive(Clone, Copy, PartialEq)]
+enum Store {
+    Postgres,
+    Kontiki,
+}
+
+/// Runs the benchmark.
+pub async fn run(plan: &Plan, harness: &Harness<'_>) -> Result<Vec<Figure>, Failure> {
     let mut sql = None;
-    match postgres {
-        Some(postgres) => {
-            say(&format!("loading PostgreSQL {}", postgres.version));
-            sql = Some(Sql::load(postgres.start(directory, None).await?, plan).await?);
-        }
-        None => say(HOW_TO_INSTALL),
+    if let Some(servers) = harness.start_postgres(None).await? {
+        sql = Some(Sql::load(servers, plan).await?);
     }
 
-    say("loading Kontiki");
-    let mut service =
-        Service::start(directory, plan).await.map_err(Failure::doing("starting three nodes"))?;
-    let figures = measure(plan, &mut service, sql.as_ref(), say).await;
-    service.stop().await;
+    harness.say("loading Kontiki");
+    let layout = Layout { embedded: NODES, ..Layout::of(&harness.server) };
+    let cluster = Cluster::start(harness, System::Kontiki(layout)).await?;
+    let figures = measure(plan, harness, &cluster, sql.as_ref()).await;
+    cluster.stop().await;
     figures
 }
 
 async fn measure(
     plan: &Plan,
-    service: &mut Service<'_>,
+    harness: &Harness<'_>,
+    cluster: &Cluster,
     sql: Option<&Sql<'_>>,
-    say: &dyn Fn(&str),
 ) -> Result<Vec<Figure>, Failure> {
+    let mut service = Service::open(cluster, plan).await.map_err(Failure::doing("connecting"))?;
     service.load().await.map_err(Failure::doing("loading Kontiki"))?;
-    // Sync now, or the kernel would write back the loaded rows during the first turns.
-    tokio::task::spawn_blocking(nix::unistd::sync)
-        .await
-        .map_err(Failure::doing("waiting for the disk"))?;
+    sync_disks().await?;
 
     let mut figures = Vec::new();
     for call in plan.calls() {
         let counts = if call.is_whole_table() { &[1][..] } else { &plan.callers[..] };
         for &callers in counts {
-            let mut ours = Vec::new();
-            let mut theirs = Vec::new();
-            for _ in 0..plan.rounds {
-                if let Some(sql) = sql {
-                    theirs.extend(sql.turn(call, callers).await?);
+            let turn = async |_, store| match (store, sql) {
+                (Store::Postgres, Some(sql)) => sql.turn(call, callers).await,
+                (Store::Postgres, None) => Ok(None),
+                (Store::Kontiki, _) => {
+                    service.turn(call, callers).await.map(Some).map_err(Failure::doing(call.name()))
                 }
-                ours.push(service.turn(call, callers).await.map_err(Failure::doing(call.name()))?);
-            }
+            };
+            let rates = in_turns(plan.rounds, &[Store::Postgres, Store::Kontiki], turn).await?;
 
-            let case = compare(call, callers, &ours, &theirs);
-            case.iter().for_each(|figure| say(&format!("{}, {}", call.name(), figure.line())));
-            figures.extend(case);
+            for figure in compare(call, callers, &rates) {
+                harness.say(&format!("{}, {}", call.name(), figure.line()));
+                figures.push(figure);
+            }
         }
     }
     Ok(figures)
 }
 
-/// Returns Kontiki's rate and, if PostgreSQL has the call, the ratio of the rates round by round.
-fn compare(call: Call, callers: u32, ours: &[f64], theirs: &[f64]) -> Vec<Figure> {
-    let experiment = call.name();
+/// Returns Kontiki's rate and, if PostgreSQL has the call, the ratio of the rates.
+fn compare(call: Call, callers: u32, rates: &Results<Store>) -> Vec<Figure> {
     let (name, unit) = match call.is_whole_table() {
         true => ("one caller".to_owned(), "rows per second"),
         false => (format!("{callers} callers"), "per second"),
     };
+    let ours = rates.series(Store::Kontiki);
+    let theirs = rates.series(Store::Postgres);
 
-    let Spread { median, least, most } = Spread::of(ours);
-    let note = format!("{least:.0} to {most:.0}");
-    let rate =
-        Figure { experiment, name: name.clone(), value: median, unit, limit: Limit::None, note };
-    if theirs.is_empty() {
-        return vec![rate];
-    }
-
-    let ratios: Vec<_> = ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs).collect();
-    let Spread { median, least, most } = Spread::of(&ratios);
-    let note = format!("{least:.2} to {most:.2}; PostgreSQL has {:.0}", Spread::of(theirs).median);
-    let limit =
-        call.target().filter(|_| callers == TARGET_CALLERS).map_or(Limit::None, Limit::AtLeast);
-    vec![rate, Figure { experiment, name, value: median, unit: "times PostgreSQL", limit, note }]
+    let rate = ours.spread().map(|rate| Figure::of(call.name(), &name, rate, unit));
+    let target = call.target().filter(|_| callers == TARGET_CALLERS);
+    let ratio = ours.times(&theirs).zip(theirs.spread()).map(|(ratio, theirs)| Figure {
+        limit: target.map_or(Limit::None, Limit::AtLeast),
+        note: format!("{ratio}; PostgreSQL has {:.0}", theirs.median),
+        ..Figure::of(call.name(), &name, ratio, "times PostgreSQL")
+    });
+    rate.into_iter().chain(ratio).collect()
 }

@@ -3,6 +3,8 @@
 use comfy_table::{CellAlignment, Table, presets};
 use serde::Serialize;
 
+use crate::rounds::{Spread, rounded};
+
 /// What a figure is compared with. A missed limit never fails the run, and is only shown in the
 /// table.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
@@ -36,6 +38,14 @@ pub struct Figure {
 }
 
 impl Figure {
+    /// Creates a figure without a limit from the median of several rounds, with their range as its
+    /// note.
+    pub fn of(experiment: &'static str, name: &str, rounds: Spread, unit: &'static str) -> Self {
+        let name = name.to_owned();
+        let note = rounds.to_string();
+        Self { experiment, name, value: rounds.median, unit, limit: Limit::None, note }
+    }
+
     /// Whether the limit is met; `None` if there is none.
     pub fn is_met(&self) -> Option<bool> {
         match self.limit {
@@ -75,14 +85,7 @@ impl Figure {
     }
 
     fn with_unit(&self, value: f64) -> String {
-        let digits = if value.abs() >= 100.0 || value == value.trunc() {
-            0
-        } else if value.abs() >= 10.0 {
-            1
-        } else {
-            2
-        };
-        format!("{value:.digits$} {}", self.unit)
+        format!("{} {}", rounded(value), self.unit)
     }
 }
 
@@ -107,36 +110,6 @@ pub fn table(figures: &[Figure]) -> Table {
         column.set_cell_alignment(CellAlignment::Right);
     }
     table
-}
-
-/// The median and range of repeated measurements.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
-pub struct Spread {
-    /// The median.
-    pub median: f64,
-    /// The minimum.
-    pub least: f64,
-    /// The maximum.
-    pub most: f64,
-}
-
-impl Spread {
-    /// Summarizes these values. All fields are 0 if there are none.
-    pub fn of(values: &[f64]) -> Self {
-        let mut sorted = values.to_vec();
-        sorted.sort_by(f64::total_cmp);
-        let middle = sorted.len() / 2;
-        let median = match sorted.len() {
-            0 => 0.0,
-            even if even % 2 == 0 => f64::midpoint(sorted[middle - 1], sorted[middle]),
-            _ => sorted[middle],
-        };
-        Self {
-            median,
-            least: sorted.first().copied().unwrap_or_default(),
-            most: sorted.last().copied().unwrap_or_default(),
-        }
-    }
 }
 
 #[cfg(test)]
@@ -164,13 +137,5 @@ mod tests {
             figure(12.34, Limit::AtMost(100.0)).line(),
             "stop = 12.3 ms [at most 100 ms: met]"
         );
-    }
-
-    #[test]
-    fn the_median_lies_between_the_two_in_the_middle() {
-        let spread = |median, least, most| Spread { median, least, most };
-        assert_eq!(Spread::of(&[3.0, 1.0, 2.0]), spread(2.0, 1.0, 3.0));
-        assert_eq!(Spread::of(&[4.0, 1.0, 2.0, 3.0]), spread(2.5, 1.0, 4.0));
-        assert_eq!(Spread::of(&[]), spread(0.0, 0.0, 0.0));
     }
 }

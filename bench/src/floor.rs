@@ -16,6 +16,7 @@ use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+use std::process::Command;
 use std::sync::mpsc as acknowledged;
 use std::time::{Duration, Instant};
 
@@ -27,6 +28,7 @@ use tonic::{Request, Response, Status};
 use crate::Failure;
 use crate::connection::etcd_v3::kv_server::{Kv, KvServer};
 use crate::connection::etcd_v3::{KeyValue, PutRequest, PutResponse, RangeRequest, RangeResponse};
+use crate::processes::{Members, data_dir};
 
 /// The size of the file. Writing wraps around when it is full.
 const FILE_BYTES: usize = 64 * 1024 * 1024;
@@ -60,6 +62,28 @@ impl Log {
         self.at += frame.len();
         self.file.sync_data()
     }
+}
+
+/// The node that takes the calls.
+pub(crate) const LEADER: u64 = 1;
+
+/// Returns the command of each node, which runs this program.
+pub(crate) fn commands(
+    directory: &Path,
+    members: &Members,
+    value_bytes: usize,
+) -> Result<Vec<(u64, Command)>, Failure> {
+    let own = std::env::current_exe().map_err(Failure::doing("finding this program's own path"))?;
+    let command = |(node, addr): &(u64, String)| {
+        let mut command = Command::new(&own);
+        command.args(["floor", "--listen", addr, "--value-bytes", &value_bytes.to_string()]);
+        command.arg("--file").arg(data_dir(directory, *node));
+        if *node == LEADER {
+            command.args(["--followers", &members.addrs()[1..].join(",")]);
+        }
+        (*node, command)
+    };
+    Ok(members.all().iter().map(command).collect())
 }
 
 /// Runs a follower, which writes and acknowledges the leader's frames until the leader disconnects.
@@ -225,7 +249,7 @@ mod tests {
     async fn a_put_is_in_two_files_when_it_is_acknowledged() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = |node: u64| directory.path().join(node.to_string());
-        let addrs = Members::on_loopback(3).expect("free ports").addrs();
+        let addrs = Members::on_loopback().expect("free ports").addrs();
         for (node, addr) in (2..).zip(addrs[1..].to_vec()) {
             let log = path(node);
             std::thread::spawn(move || follow(&addr, &log));

@@ -14,8 +14,6 @@ mod results;
 mod rows;
 mod store;
 
-use std::error::Error;
-use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
@@ -23,11 +21,11 @@ use tokio::time::{Instant, sleep};
 
 use self::calls::{Call, Case};
 use self::kind::Kind;
-use self::results::Results;
 use self::store::Store;
-use crate::Failure;
 use crate::figure::Figure;
+use crate::rounds::{Results, in_turns};
 use crate::usage::Usage;
+use crate::{Failure, Harness, Outcome};
 
 /// The rows of a small store, which fit into every cache.
 const SMALL_ROWS: u32 = 10_000;
@@ -54,8 +52,6 @@ const LOAD: &str = "loading the large store, for each row";
 const REOPEN: &str = "opening the large store, and a get";
 const DISK: &str = "disk use of the large store";
 
-type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
-
 /// The options of `bench embedded`.
 #[derive(Debug, Args)]
 pub struct Plan {
@@ -70,35 +66,33 @@ pub struct Plan {
     millions: u32,
 }
 
-/// Runs the benchmark, with its data below `directory`.
-pub async fn run(
-    plan: &Plan,
-    directory: &Path,
-    say: &dyn Fn(&str),
-) -> Result<Vec<Figure>, Failure> {
+/// Runs the benchmark.
+pub async fn run(plan: &Plan, harness: &Harness<'_>) -> Result<Vec<Figure>, Failure> {
     if !cfg!(feature = "peers") {
-        say("this build has no SQLite, redb or fjall; `make bench ARGS=embedded` adds them");
+        harness
+            .say("this build has no SQLite, redb or fjall; `make bench ARGS=embedded` adds them");
     }
 
-    let mut run = Run { plan, say, results: Results::default() };
-    run.small(directory).await.map_err(Failure::doing("measuring the small stores"))?;
+    let mut run = Run { plan, harness, results: Results::default() };
+    run.small().await.map_err(Failure::doing("measuring the small stores"))?;
     if plan.millions > 0 {
-        run.large(directory).await.map_err(Failure::doing("measuring the large stores"))?;
+        run.large().await.map_err(Failure::doing("measuring the large stores"))?;
     }
-    Ok(run.results.figures())
+    Ok(results::figures(&run.results))
 }
 
 struct Run<'a> {
     plan: &'a Plan,
-    say: &'a dyn Fn(&str),
-    results: Results,
+    harness: &'a Harness<'a>,
+    /// The measurements, by the name of the case and the store.
+    results: Results<(&'static str, Kind)>,
 }
 
 impl Run<'_> {
-    async fn small(&mut self, directory: &Path) -> Outcome<()> {
+    async fn small(&mut self) -> Outcome<()> {
         let mut stores = Vec::new();
         for kind in Kind::all() {
-            let store = Store::create(kind, directory, SMALL_ROWS).await?;
+            let store = Store::create(kind, &self.harness.directory, SMALL_ROWS).await?;
             store.load().await?;
             store.load_teams().await?;
             stores.push(store.close().await.open().await?);
@@ -106,69 +100,70 @@ impl Run<'_> {
 
         // The puts come last, because they would move the rows out of the stores' files and into
         // their memtables.
-        self.in_turns(&[CACHED_GET, TWO_THREADS, LIMITED_SCAN, SCAN, FIND], &stores).await?;
-        self.in_turns(&[LONE_PUT, PUTS], &stores).await?;
+        self.measure(&[CACHED_GET, TWO_THREADS, LIMITED_SCAN, SCAN, FIND], &stores).await?;
+        self.measure(&[LONE_PUT, PUTS], &stores).await?;
         close_all(stores).await;
         Ok(())
     }
 
-    async fn large(&mut self, directory: &Path) -> Outcome<()> {
+    async fn large(&mut self) -> Outcome<()> {
         let rows = self.plan.millions * 1_000_000;
         let mut stores = Vec::new();
         for kind in Kind::all().into_iter().filter(|kind| *kind != Kind::SharedRuntime) {
-            (self.say)(&format!("loading {rows} rows into {}", kind.name()));
-            let mut store = Store::create(kind, directory, rows).await?;
+            self.harness.say(&format!("loading {rows} rows into {}", kind.name()));
+            let mut store = Store::create(kind, &self.harness.directory, rows).await?;
             let start = Instant::now();
             store.load().await?;
             self.results.add(
-                LOAD,
-                kind,
-                "us",
+                (LOAD, kind),
+                1,
                 start.elapsed().as_secs_f64() * 1e6 / f64::from(rows),
             );
 
-            for _ in 0..self.plan.rounds {
+            for round in 1..=self.plan.rounds {
                 let closed = store.close().await;
                 let start = Instant::now();
                 store = closed.open().await?;
-                self.results.add(REOPEN, kind, "ms", start.elapsed().as_secs_f64() * 1e3);
+                self.results.add((REOPEN, kind), round, start.elapsed().as_secs_f64() * 1e3);
             }
 
             until_idle(&store).await?;
-            self.results.add(DISK, kind, "MiB", store.disk_bytes()? as f64 / f64::from(1 << 20));
+            self.results.add((DISK, kind), 1, store.disk_bytes()? as f64 / f64::from(1 << 20));
             stores.push(store);
         }
 
-        self.in_turns(&[LARGE_GET], &stores).await?;
-        self.in_turns(&[LONG_SCAN], &stores).await?;
+        self.measure(&[LARGE_GET], &stores).await?;
+        self.measure(&[LONG_SCAN], &stores).await?;
         close_all(stores).await;
         Ok(())
     }
 
     /// Measures each case on each store in every round, after the caches have been filled.
-    async fn in_turns(&mut self, cases: &[Case], stores: &[Store]) -> Outcome<()> {
-        let turns = || {
-            cases.iter().flat_map(|case| {
-                stores.iter().filter(|store| case.suits(store.kind)).map(move |store| (case, store))
-            })
-        };
-        let window = Duration::from_millis(self.plan.window);
-
-        for (case, store) in turns().filter(|(case, _)| case.call != Call::Put && case.callers == 1)
-        {
-            case.warm_up(store, WARM_UP_BURSTS).await.map_err(Failure::doing(store.kind.name()))?;
-        }
-
-        for round in 1..=self.plan.rounds {
-            (self.say)(&format!("round {round}, from \"{}\" on", cases[0].name));
-            for (case, store) in turns() {
-                let took = case
-                    .measure(store, window, round)
-                    .await
-                    .map_err(Failure::doing(store.kind.name()))?;
-                self.results.add(case.name, store.kind, "us", took);
+    async fn measure(&mut self, cases: &[Case], stores: &[Store]) -> Outcome<()> {
+        let mut turns = Vec::new();
+        for case in cases {
+            for store in stores.iter().filter(|store| case.suits(store.kind)) {
+                if case.call != Call::Put && case.callers == 1 {
+                    let warmed = case.warm_up(store, WARM_UP_BURSTS).await;
+                    warmed.map_err(Failure::doing(store.kind.name()))?;
+                }
+                turns.push((case.name, store.kind));
             }
         }
+
+        let window = Duration::from_millis(self.plan.window);
+        let time = async |round, (name, kind): (&'static str, Kind)| {
+            if (name, kind) == turns[0] {
+                self.harness.say(&format!("round {round}, from \"{name}\" on"));
+            }
+            let case =
+                cases.iter().find(|case| case.name == name).expect("invariant: it is listed");
+            let store =
+                stores.iter().find(|store| store.kind == kind).expect("invariant: it is open");
+            case.measure(store, window, round).await.map(Some).map_err(Failure::doing(kind.name()))
+        };
+        let times = in_turns(self.plan.rounds, &turns, time).await?;
+        self.results.append(times);
         Ok(())
     }
 }

@@ -2,7 +2,6 @@
 //! placed as a run needs them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::process::Command;
 use std::time::Duration;
 
 use kontiki::{NodeId, PartitionId};
@@ -10,7 +9,7 @@ use kontiki_client::Client;
 use tokio::time::{Instant, sleep};
 
 use crate::Failure;
-use crate::processes::ClusterSettings;
+use crate::processes::NODES;
 
 /// The time limit for leaders to move. After it, the benchmark continues with the current leaders.
 const PLACED_WITHIN: Duration = Duration::from_secs(20);
@@ -34,44 +33,31 @@ pub fn node_count(leaders: &[u64]) -> usize {
     leaders.iter().collect::<BTreeSet<_>>().len()
 }
 
-/// Waits until the leaders of an idle cluster are where its program puts them, and returns them.
-/// Versions without the option `--spread-leaders` always spread them.
-pub async fn wait_until_placed(
-    client: &Client,
-    cluster: &ClusterSettings,
-) -> Result<Vec<u64>, Failure> {
-    let help = Command::new(&cluster.binary).args(["server", "--help"]).output();
-    let help = help.map_err(Failure::doing(format!("starting {}", cluster.binary.display())))?;
-    if String::from_utf8_lossy(&help.stdout).contains("--spread-leaders") {
-        return wait_until_gathered(client).await;
+/// Succeeds if every node is ready, and knows a leader for every partition.
+pub async fn are_known(client: &Client) -> Result<(), Failure> {
+    let statuses = client.status().await.map_err(Failure::doing("asking who leads"))?;
+    if statuses.len() < NODES as usize {
+        return Err(Failure::new(format!("{} of {NODES} nodes are known", statuses.len())));
     }
 
-    let is_even = |leaders: &[u64]| {
-        let counts = cluster
-            .members
-            .all()
-            .iter()
-            .map(|(node, _)| leaders.iter().filter(|leader| *leader == node).count());
-        // The system partition counts towards the balance too, so one node may lead two fewer user
-        // partitions than another.
-        counts.clone().max().unwrap_or(0) - counts.min().unwrap_or(0) <= 2
-    };
-    wait_until(client, is_even).await
+    for (node, status) in statuses {
+        let status = status.map_err(Failure::doing(node.id))?;
+        if !status.ready {
+            return Err(Failure::new(format!("{} is not ready", node.id)));
+        }
+        if let Some(partition) = status.partitions.iter().find(|it| it.leader.is_none()) {
+            return Err(Failure::new(format!("{} knows no leader of {}", node.id, partition.id)));
+        }
+    }
+    Ok(())
 }
 
-/// Waits until one node leads all user partitions, and returns the leaders.
+/// Waits until one node leads all user partitions, as in an idle cluster. Returns the leaders.
 pub async fn wait_until_gathered(client: &Client) -> Result<Vec<u64>, Failure> {
-    wait_until(client, |leaders| node_count(leaders) == 1).await
-}
-
-async fn wait_until(
-    client: &Client,
-    is_placed: impl Fn(&[u64]) -> bool,
-) -> Result<Vec<u64>, Failure> {
     let start = Instant::now();
     loop {
         let leaders = of_user_partitions(client).await?;
-        if is_placed(&leaders) || start.elapsed() > PLACED_WITHIN {
+        if node_count(&leaders) == 1 || start.elapsed() > PLACED_WITHIN {
             return Ok(leaders);
         }
         sleep(Duration::from_millis(100)).await;
@@ -79,7 +65,8 @@ async fn wait_until(
 }
 
 /// Makes a node the leader of the only user partition.
-pub async fn lead(client: &Client, node: u64, partition: PartitionId) -> Result<(), Failure> {
+pub async fn lead(client: &Client, node: u64) -> Result<(), Failure> {
+    let partition = PartitionId(2);
     let start = Instant::now();
     loop {
         if of_user_partitions(client).await? == [node] {

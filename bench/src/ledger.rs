@@ -14,15 +14,18 @@
 
 mod bank;
 
-use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
 
-use self::bank::{Bank, Method, Turn};
-use crate::Failure;
-use crate::figure::{Figure, Limit, Spread};
-use crate::postgres::{HOW_TO_INSTALL, Postgres, PostgresServers, Transfers};
+use self::bank::{Bank, Method};
+use crate::cluster::{Cluster, System};
+use crate::figure::Figure;
+use crate::harness::sync_disks;
+use crate::postgres::PostgresServers;
+use crate::processes::{Layout, NODES};
+use crate::rounds::{Results, in_turns};
+use crate::{Failure, Harness, Outcome};
 
 /// The options of `bench ledger`.
 #[derive(Debug, Args)]
@@ -46,137 +49,79 @@ pub struct Plan {
     seconds: u64,
 }
 
-/// The results of all rounds with one number of callers.
-#[derive(Default)]
-struct Rounds {
-    postgres: Vec<Transfers>,
-    transactions: Vec<Turn>,
-    counters: Vec<Turn>,
+#[derive(Clone, Copy, PartialEq)]
+enum Store {
+    Postgres,
+    Kontiki(Method),
 }
 
-/// Runs the benchmark, with its data below `directory`.
-pub async fn run(
-    plan: &Plan,
-    postgres: Option<&Postgres>,
-    directory: &Path,
-    say: &dyn Fn(&str),
-) -> Result<Vec<Figure>, Failure> {
-    let mut servers = None;
-    match postgres {
-        Some(postgres) => {
-            say(&format!("loading PostgreSQL {}", postgres.version));
-            servers = Some(postgres.start(directory, Some(plan.scale)).await?);
-        }
-        None => say(HOW_TO_INSTALL),
-    }
+const STORES: [Store; 3] =
+    [Store::Postgres, Store::Kontiki(Method::Transaction), Store::Kontiki(Method::Counters)];
 
-    say("loading Kontiki");
-    let bank = Bank::start(directory, plan.scale)
-        .await
-        .map_err(Failure::doing("starting three embedded nodes"))?;
-    let figures = measure(plan, &bank, servers.as_ref(), say).await;
-    bank.stop().await;
-    figures
+/// The name, value and unit of everything that one turn has measured.
+type Turn = Vec<(&'static str, f64, &'static str)>;
+
+/// Runs the benchmark.
+pub async fn run(plan: &Plan, harness: &Harness<'_>) -> Result<Vec<Figure>, Failure> {
+    let postgres = harness.start_postgres(Some(plan.scale)).await?;
+
+    harness.say("loading Kontiki");
+    let layout = Layout { embedded: NODES, ..Layout::of(&harness.server) };
+    let cluster = Cluster::start(harness, System::Kontiki(layout)).await?;
+    let figures = measure(plan, harness, &cluster, postgres.as_ref()).await;
+    cluster.stop().await;
+    figures.map_err(Failure::doing("transferring"))
 }
 
 async fn measure(
     plan: &Plan,
-    bank: &Bank,
+    harness: &Harness<'_>,
+    cluster: &Cluster,
     postgres: Option<&PostgresServers>,
-    say: &dyn Fn(&str),
-) -> Result<Vec<Figure>, Failure> {
-    // Sync now, or the kernel would write back the loaded rows during the first turns.
-    tokio::task::spawn_blocking(nix::unistd::sync)
-        .await
-        .map_err(Failure::doing("waiting for the disk"))?;
+) -> Outcome<Vec<Figure>> {
+    let bank = Bank::load(&cluster.embedded, plan.scale).await?;
+    sync_disks().await?;
 
     let window = Duration::from_secs(plan.seconds);
     let mut figures = Vec::new();
     for &callers in &plan.callers {
-        let mut rounds = Rounds::default();
-        for round in 1..=plan.rounds {
-            say(&format!("{callers} callers, round {round}"));
-            if let Some(postgres) = postgres {
-                rounds.postgres.push(postgres.transfer(callers, plan.seconds).await?);
+        let turn = async |round, store| match store {
+            Store::Kontiki(method) => bank.turn(method, callers, window).await.map(Some),
+            Store::Postgres => {
+                harness.say(&format!("{callers} callers, round {round}"));
+                let Some(postgres) = postgres else { return Ok(None) };
+                let transfers = postgres.transfer(callers, plan.seconds).await?;
+                Ok(Some(speed(transfers.per_second, transfers.times)))
             }
-            for (method, turns) in [
-                (Method::Transaction, &mut rounds.transactions),
-                (Method::Counters, &mut rounds.counters),
-            ] {
-                turns.push(
-                    bank.turn(method, callers, window)
-                        .await
-                        .map_err(Failure::doing("transferring"))?,
-                );
-            }
-        }
-        figures.extend(rounds.figures(callers));
+        };
+        figures.extend(summarize(callers, &in_turns(plan.rounds, &STORES, turn).await?));
     }
     Ok(figures)
 }
 
-fn percentile_99(mut times: Vec<Duration>) -> Duration {
+/// Returns what is measured on every store, given the time of each transfer.
+fn speed(per_second: f64, mut times: Vec<Duration>) -> Turn {
     times.sort_unstable();
-    times.get(times.len() * 99 / 100).copied().unwrap_or_default()
+    let p99 = times.get(times.len() * 99 / 100).copied().unwrap_or_default();
+    vec![
+        ("transfers", per_second, "per second"),
+        ("99th percentile", p99.as_secs_f64() * 1e3, "ms"),
+    ]
 }
 
-impl Rounds {
-    fn figures(&self, callers: u32) -> Vec<Figure> {
-        let mut figures = Vec::new();
-        let mut add = |experiment, name: &str, values: Vec<f64>, unit| {
-            let Spread { median, least, most } = Spread::of(&values);
-            let name = format!("{callers} callers: {name}");
-            let note = format!("{least:.0} to {most:.0}");
-            figures.push(Figure {
-                experiment,
-                name,
-                value: median,
-                unit,
-                limit: Limit::None,
-                note,
-            });
+fn summarize(callers: u32, results: &Results<Store, Turn>) -> Vec<Figure> {
+    let mut figures = Vec::new();
+    for (store, first) in results.turns() {
+        let experiment = match store {
+            Store::Postgres => "PostgreSQL",
+            Store::Kontiki(Method::Transaction) => "transaction",
+            Store::Kontiki(Method::Counters) => "counters",
         };
-
-        if !self.postgres.is_empty() {
-            add(
-                "PostgreSQL",
-                "transfers",
-                self.postgres.iter().map(|run| run.per_second).collect(),
-                "per second",
-            );
-            let tails = self
-                .postgres
-                .iter()
-                .map(|run| percentile_99(run.times.clone()).as_secs_f64() * 1000.0);
-            add("PostgreSQL", "99th percentile", tails.collect(), "ms");
+        for (at, &(name, _, unit)) in first.iter().enumerate() {
+            let name = format!("{callers} callers: {name}");
+            let rounds = results.series_of(store, |turn| turn[at].1).spread();
+            figures.extend(rounds.map(|rounds| Figure::of(experiment, &name, rounds, unit)));
         }
-        for (method, turns) in [("transaction", &self.transactions), ("counters", &self.counters)] {
-            add(
-                method,
-                "transfers",
-                turns.iter().map(|turn| turn.per_second).collect(),
-                "per second",
-            );
-            add(method, "99th percentile", turns.iter().map(|turn| turn.p99_ms).collect(), "ms");
-            for (at, instance) in
-                ["the leader's instance", "a follower's instance", "the other follower's"]
-                    .iter()
-                    .enumerate()
-            {
-                add(
-                    method,
-                    &format!("share of {instance}"),
-                    turns.iter().map(|turn| turn.percent[at]).collect(),
-                    "%",
-                );
-            }
-            add(
-                method,
-                "conflicted until the timeout",
-                turns.iter().map(|turn| f64::from(turn.starved)).collect(),
-                "transfers",
-            );
-        }
-        figures
     }
+    figures
 }

@@ -11,11 +11,13 @@
 //!   page         one request at a time, such as a page of 81 small reads, against PostgreSQL
 //!   watch        watchers, leases and locks against etcd
 //!     │
+//!     ├── harness                        the programs, the directory and the progress of a run
+//!     ├── rounds                         the loop over rounds and turns; medians and ratios
 //!     ├── load                           callers in closed and open loops: latency, throughput
 //!     │     operation, keys, workload    their calls, keys and values
 //!     │     connection                   the called system: client library, plain gRPC, etcd
-//!     ├── processes, embedded, etcd      clusters of three on loopback, with data in the run's directory (children)
-//!     ├── zookeeper                      the same for ZooKeeper, with a client for its puts
+//!     ├── cluster                        three nodes on loopback, and their leader
+//!     │     processes, etcd, zookeeper   how each system is started (children)
 //!     ├── postgres                       a primary and two standbys, called by pgbench
 //!     ├── floor                          the minimum cost of a replicated put on this machine
 //!     ├── usage, disk, machine           /proc/PID of every server; the time of an fdatasync on the data's disk
@@ -36,16 +38,17 @@
 )]
 
 pub mod children;
+pub mod cluster;
 pub mod compare;
 pub mod connection;
 pub mod disk;
 mod distribution;
-pub mod embedded;
 pub mod etcd;
 pub mod everyday;
 pub mod failure;
 pub mod figure;
 pub mod floor;
+pub mod harness;
 pub mod in_process;
 pub mod keys;
 pub mod leaders;
@@ -56,6 +59,7 @@ pub mod operation;
 pub mod page;
 pub mod postgres;
 pub mod processes;
+pub mod rounds;
 pub mod size;
 pub mod slow_sync;
 pub mod txn;
@@ -65,3 +69,7 @@ pub mod workload;
 pub mod zookeeper;
 
 pub use failure::Failure;
+pub use harness::Harness;
+
+/// The result of a step that meets errors of many types.
+type Outcome<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;

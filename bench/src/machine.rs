@@ -11,7 +11,7 @@ use std::time::Instant;
 use serde::Serialize;
 
 use crate::disk::Disk;
-use crate::figure::Spread;
+use crate::rounds::Spread;
 use crate::{Failure, usage};
 
 /// A machine counts as idle below this load average.

@@ -13,9 +13,6 @@ mod calls;
 mod echo;
 mod sql;
 
-use std::collections::BTreeMap;
-use std::error::Error;
-use std::path::Path;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
@@ -25,13 +22,12 @@ use tokio::task::JoinSet;
 use self::blog::Blog;
 use self::calls::{Baseline, Call};
 use self::sql::Sql;
-use crate::embedded::EmbeddedLeader;
-use crate::figure::{Figure, Limit, Spread};
-use crate::postgres::{HOW_TO_INSTALL, Postgres};
-use crate::processes::{ClusterSettings, Members};
-use crate::{Failure, leaders};
-
-type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
+use crate::cluster::{Cluster, System};
+use crate::figure::{Figure, Limit};
+use crate::harness::sync_disks;
+use crate::processes::Layout;
+use crate::rounds::{Results, in_turns};
+use crate::{Failure, Harness, Outcome, leaders};
 
 /// The options of `bench page`.
 #[derive(Debug, Args)]
@@ -92,138 +88,102 @@ impl Place {
     }
 }
 
-/// The mean times of one round, in microseconds.
-#[derive(Default)]
-struct Round {
-    ours: BTreeMap<(Place, Call), f64>,
-    baselines: BTreeMap<Baseline, f64>,
+/// What is timed in one turn.
+#[derive(Clone, Copy, PartialEq)]
+enum Turn {
+    Baseline(Baseline),
+    Ours(Place, Call),
 }
 
-impl Round {
-    fn baseline(&self, place: Place, baseline: Baseline) -> Option<f64> {
-        match baseline {
-            Baseline::OwnPut => self.ours.get(&(place, Call::Put)).copied(),
-            other => self.baselines.get(&other).copied(),
-        }
-    }
-}
-
-/// Runs the benchmark, with its data below `directory`.
-pub async fn run(
-    plan: &Plan,
-    postgres: Option<&Postgres>,
-    server: &Path,
-    directory: &Path,
-    say: &dyn Fn(&str),
-) -> Result<Vec<Figure>, Failure> {
+/// Runs the benchmark.
+pub async fn run(plan: &Plan, harness: &Harness<'_>) -> Result<Vec<Figure>, Failure> {
     let mut sql = None;
-    match postgres {
-        Some(postgres) => {
-            say(&format!("loading PostgreSQL {}", postgres.version));
-            sql = Some(Sql::load(postgres.start(directory, None).await?, plan.rows).await?);
-        }
-        None => say(HOW_TO_INSTALL),
+    if let Some(servers) = harness.start_postgres(None).await? {
+        sql = Some(Sql::load(servers, plan.rows).await?);
     }
 
-    say("loading Kontiki");
-    let data = tempfile::Builder::new().prefix("kontiki-bench-").tempdir_in(directory);
-    let data = data.map_err(Failure::doing("making a directory"))?;
-    let members = Members::on_loopback(3)?;
-    let cluster = EmbeddedLeader::start(ClusterSettings {
-        binary: server.to_owned(),
-        directory: data.path().to_owned(),
-        name: "page".to_owned(),
-        members: members.clone(),
-        partitions: 1,
-        http: None,
-        flags: Vec::new(),
-    });
-    let cluster = cluster.await?;
-    let rounds = measure(plan, &cluster.client(), &members, sql.as_ref(), say).await;
+    harness.say("loading Kontiki");
+    let layout = Layout { embedded: 1, ..Layout::of(&harness.server) };
+    let cluster = Cluster::start(harness, System::Kontiki(layout)).await?;
+    let times = measure(plan, harness, &cluster, sql.as_ref()).await;
     cluster.stop().await;
 
-    let rounds = rounds.map_err(Failure::doing("measuring"))?;
+    let times = times.map_err(Failure::doing("measuring"))?;
     let cases = plan.calls().flat_map(|call| plan.places.iter().map(move |place| (*place, call)));
-    Ok(cases.flat_map(|(place, call)| compare(place, call, &rounds)).collect())
+    Ok(cases.flat_map(|(place, call)| compare(place, call, &times)).collect())
 }
 
+/// Returns the mean time of each turn, in microseconds.
 async fn measure(
     plan: &Plan,
-    client: &Client,
-    members: &Members,
+    harness: &Harness<'_>,
+    cluster: &Cluster,
     sql: Option<&Sql>,
-    say: &dyn Fn(&str),
-) -> Outcome<Vec<Round>> {
-    let embedded = Blog::open(client, plan.rows)?;
+) -> Outcome<Results<Turn>> {
+    let client = cluster.embedded[0].client();
+    leaders::lead(&client, 1).await?;
+    let embedded = Blog::open(&client, plan.rows)?;
     embedded.load(plan.split).await?;
-    // Sync now, or the kernel would write back the loaded rows during the first turns.
-    tokio::task::spawn_blocking(nix::unistd::sync).await?;
-    let remote = Blog::open(&Client::connect(members.addrs()).await?, plan.rows)?;
-    let writer = Blog::open(&Client::connect(members.addrs()).await?, plan.rows)?;
+    sync_disks().await?;
+    let remote = Blog::open(&Client::connect(cluster.members.addrs()).await?, plan.rows)?;
+    let writer = Blog::open(&Client::connect(cluster.members.addrs()).await?, plan.rows)?;
+
+    let mut turns: Vec<_> = plan.calls().map(|call| Turn::Baseline(call.baseline())).collect();
+    turns.dedup();
+    for &place in &plan.places {
+        turns.extend(plan.calls().map(|call| Turn::Ours(place, call)));
+    }
 
     let window = Duration::from_millis(plan.turn_ms);
-    let mut rounds = Vec::new();
-    for number in 1..=plan.rounds {
-        say(&format!("round {number}"));
-        let mut round = Round::default();
-        for baseline in plan.calls().map(Call::baseline) {
-            if !round.baselines.contains_key(&baseline) {
-                let time = match (baseline, sql) {
-                    (Baseline::Tcp, _) => Some(echo::round_trip_us(window).await?),
-                    (_, Some(sql)) => sql.time_us(baseline).await?,
-                    (_, None) => None,
-                };
-                round.baselines.extend(time.map(|time| (baseline, time)));
-            }
+    let mut writing = JoinSet::new();
+    let time = async |round, turn| -> Outcome<Option<f64>> {
+        if turn == turns[0] {
+            harness.say(&format!("round {round}"));
         }
+        let (place, call) = match (turn, sql) {
+            (Turn::Ours(place, call), _) => (place, call),
+            (Turn::Baseline(Baseline::Tcp), _) => {
+                return echo::round_trip_us(window).await.map(Some);
+            }
+            (Turn::Baseline(baseline), Some(sql)) => return Ok(sql.time_us(baseline).await?),
+            (Turn::Baseline(_), None) => return Ok(None),
+        };
 
-        for &place in &plan.places {
-            for partition in leaders::by_partition(client).await?.into_keys() {
+        if plan.calls().next() == Some(call) {
+            for partition in leaders::by_partition(&client).await?.into_keys() {
                 client.transfer_leader(partition, place.leader()).await?;
             }
-
-            let mut writing = JoinSet::new();
             if plan.writer {
                 writing.spawn(writer.clone().keep_writing());
             }
-
-            // The handler of a request runs on a worker of its runtime, so the caller does too.
-            let blog = if place == Place::Remote { &remote } else { &embedded };
-            for call in plan.calls() {
-                let time = tokio::spawn(blog.clone().time_us(call, window)).await??;
-                round.ours.insert((place, call), time);
-            }
-            writing.try_join_next().transpose()?.transpose()?;
         }
-        rounds.push(round);
-    }
-    Ok(rounds)
+
+        // The handler of a request runs on a worker of its runtime, so the caller does too.
+        let blog = if place == Place::Remote { &remote } else { &embedded };
+        let time = tokio::spawn(blog.clone().time_us(call, window)).await??;
+
+        if plan.calls().last() == Some(call) {
+            std::mem::take(&mut writing).try_join_next().transpose()?.transpose()?;
+        }
+        Ok(Some(time))
+    };
+    in_turns(plan.rounds, &turns, time).await
 }
 
-/// Returns Kontiki's time and, if the baseline was measured, their ratio round by round.
-fn compare(place: Place, call: Call, rounds: &[Round]) -> Vec<Figure> {
-    let figure = |value, unit, limit, note| Figure {
-        experiment: call.name(),
-        name: place.name().to_owned(),
-        value,
-        unit,
-        limit,
-        note,
-    };
-    let ours: Vec<_> = rounds.iter().map(|round| round.ours[&(place, call)]).collect();
-    let Spread { median, least, most } = Spread::of(&ours);
-    let time = figure(median, "µs", Limit::None, format!("{least:.1} to {most:.1}"));
+/// Returns Kontiki's time and, if the baseline was measured, their ratio.
+fn compare(place: Place, call: Call, times: &Results<Turn>) -> Vec<Figure> {
+    let ours = times.series(Turn::Ours(place, call));
+    let theirs = times.series(match call.baseline() {
+        Baseline::OwnPut => Turn::Ours(place, Call::Put),
+        other => Turn::Baseline(other),
+    });
 
-    let baseline = call.baseline();
-    let theirs: Vec<_> =
-        rounds.iter().filter_map(|round| round.baseline(place, baseline)).collect();
-    if theirs.is_empty() {
-        return vec![time];
-    }
-
-    let ratios: Vec<_> = ours.iter().zip(&theirs).map(|(ours, theirs)| ours / theirs).collect();
-    let Spread { median, least, most } = Spread::of(&ratios);
-    let note = format!("{least:.2} to {most:.2}; it takes {:.0} µs", Spread::of(&theirs).median);
-    let limit = call.target().filter(|_| place != Place::Remote).map_or(Limit::None, Limit::AtMost);
-    vec![time, figure(median, baseline.unit(), limit, note)]
+    let time = ours.spread().map(|time| Figure::of(call.name(), place.name(), time, "µs"));
+    let target = call.target().filter(|_| place != Place::Remote);
+    let ratio = ours.times(&theirs).zip(theirs.spread()).map(|(ratio, theirs)| Figure {
+        limit: target.map_or(Limit::None, Limit::AtMost),
+        note: format!("{ratio}; it takes {:.0} µs", theirs.median),
+        ..Figure::of(call.name(), place.name(), ratio, call.baseline().unit())
+    });
+    time.into_iter().chain(ratio).collect()
 }

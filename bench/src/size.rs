@@ -7,33 +7,36 @@
 //! ```
 
 mod budget;
-mod cluster;
 mod fill;
 mod keys;
 mod page_cache;
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use tempfile::TempDir;
+use tokio::time::{Instant, sleep};
 
-use self::cluster::Cluster;
-use crate::Failure;
+use crate::cluster::{Cluster, System};
 use crate::connection::Connection;
-use crate::etcd::Etcd;
 use crate::figure::{Figure, Limit};
 use crate::keys::{Distribution, Keyspace};
 use crate::load::{Load, Tally};
 use crate::operation::Operation;
+use crate::processes::Layout;
+use crate::usage::Usage;
 use crate::workload::KEY_BYTES;
+use crate::{Failure, Harness};
 
-const NODES: u64 = 3;
 const CALLERS: usize = 64;
 /// The value sizes: small for the experiment `keys`, and large for `budget`.
 const SMALL_VALUE_BYTES: usize = 16;
 const LARGE_VALUE_BYTES: usize = 4096;
+/// Servers count as having finished their background work once each averages less than 1/30 of a
+/// CPU core for this long.
+const QUIET_FOR: Duration = Duration::from_secs(3);
+/// The time limit for servers to finish their background work.
+const QUIET_WITHIN: Duration = Duration::from_secs(600);
 
 /// What to measure.
 #[derive(Clone, Debug, Args)]
@@ -52,8 +55,8 @@ pub struct Plan {
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=1000))]
     pub gigabytes: u64,
     /// How many times each measurement is repeated
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=100))]
-    pub rounds: u64,
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
+    pub rounds: u32,
     /// How long each measurement lasts
     #[arg(
         long,
@@ -77,40 +80,32 @@ pub enum Part {
     Budget,
 }
 
-/// A run of `bench size`: its plan, the programs and the directory that it uses, and its progress
-/// callback.
-pub struct Run<'a> {
-    /// What to measure.
-    pub plan: &'a Plan,
-    /// The path of the `kontiki` binary.
-    pub server: PathBuf,
-    /// The directory for the clusters' data.
-    pub directory: PathBuf,
-    /// The etcd that the experiment `keys` compares with. Without it, Kontiki is measured alone.
-    pub etcd: Option<Etcd>,
-    /// The callback that receives progress messages.
-    pub say: &'a dyn Fn(&str),
+/// Runs the experiments that the plan selects.
+pub async fn run(plan: &Plan, harness: &Harness<'_>) -> Result<Vec<Figure>, Failure> {
+    let run = Run { plan, harness };
+    let includes = |part| plan.part.is_empty() || plan.part.contains(&part);
+    let mut figures = Vec::new();
+    if includes(Part::Keys) {
+        figures.extend(keys::measure(&run).await.map_err(Failure::doing("measuring many keys"))?);
+    }
+    if includes(Part::Budget) {
+        let measured = budget::measure(&run).await;
+        figures.extend(measured.map_err(Failure::doing("measuring the memory budget"))?);
+    }
+    Ok(figures)
+}
+
+struct Run<'a> {
+    plan: &'a Plan,
+    harness: &'a Harness<'a>,
 }
 
 impl Run<'_> {
-    /// Runs the experiments that the plan selects.
-    pub async fn measure(&self) -> Result<Vec<Figure>, Failure> {
-        let mut figures = Vec::new();
-        for part in Part::value_variants()
-            .iter()
-            .filter(|part| self.plan.part.is_empty() || self.plan.part.contains(part))
-        {
-            let measured = match part {
-                Part::Keys => {
-                    keys::measure(self).await.map_err(Failure::doing("measuring many keys"))
-                }
-                Part::Budget => budget::measure(self)
-                    .await
-                    .map_err(Failure::doing("measuring the memory budget")),
-            }?;
-            figures.extend(measured);
-        }
-        Ok(figures)
+    /// Starts three servers, each on its own loopback address.
+    async fn start(&self, flags: &[&str]) -> Result<Cluster, Failure> {
+        let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
+        let layout = Layout { flags, has_own_hosts: true, ..Layout::of(&self.harness.server) };
+        Cluster::start(self.harness, System::Kontiki(layout)).await
     }
 
     /// Creates a figure and reports it as progress, so that a later failure does not lose it.
@@ -124,13 +119,8 @@ impl Run<'_> {
     ) -> Figure {
         let figure =
             Figure { experiment, name: name.into(), value, unit, limit, note: String::new() };
-        (self.say)(&format!("{experiment}: {}", figure.line()));
+        self.harness.say(&format!("{experiment}: {}", figure.line()));
         figure
-    }
-
-    fn scratch(&self) -> Result<TempDir, Failure> {
-        let made = tempfile::Builder::new().prefix("kontiki-bench-").tempdir_in(&self.directory);
-        made.map_err(Failure::doing(format!("making a directory in {}", self.directory.display())))
     }
 
     /// Returns the keyspace of the data set with large values, whose size `--gigabytes` sets.
@@ -165,6 +155,19 @@ impl Run<'_> {
             seed: self.plan.seed.wrapping_add(round << 16),
         }
     }
+}
+
+/// Waits until these processes have finished their background work, and returns how long that took.
+async fn await_quiet(pids: &[u32]) -> Result<Duration, Failure> {
+    let start = Instant::now();
+    while start.elapsed() < QUIET_WITHIN {
+        let before = Usage::of(pids)?;
+        sleep(QUIET_FOR).await;
+        if Usage::of(pids)?.since(before).cpu < QUIET_FOR * pids.len() as u32 / 30 {
+            break;
+        }
+    }
+    Ok(start.elapsed())
 }
 
 /// Returns the operations per second of a measurement, or an error if any of its calls failed.

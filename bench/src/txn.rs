@@ -5,30 +5,31 @@
 //! reads both accounts, and a second compares their revisions and puts. On both stores, a scan
 //! checks the sum four times a second.
 
-use std::error::Error;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
+use clap::Args;
 use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use kontiki::{Bytes, Client, ClientOptions, ErrorKind, ScanOptions, WriteBatch};
+use kontiki::{Bytes, Client, ErrorKind, ScanOptions, WriteBatch};
 use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 
+use crate::cluster::{Cluster, System};
 use crate::connection::etcd_v3::compare::{CompareTarget, TargetUnion};
 use crate::connection::etcd_v3::kv_client::KvClient;
 use crate::connection::etcd_v3::request_op::Request;
 use crate::connection::etcd_v3::response_op::Response;
 use crate::connection::etcd_v3::{Compare, PutRequest, RangeRequest, TxnRequest};
 use crate::connection::{Connection, channel};
-use crate::etcd::{Etcd, EtcdServers, HOW_TO_INSTALL};
-use crate::figure::Spread;
-use crate::processes::{self, ClusterSettings, Members, Servers};
+use crate::etcd::HOW_TO_INSTALL;
+use crate::processes::Layout;
+use crate::rounds::{Series, Spread, in_turns};
 use crate::workload::{key, mix};
-use crate::{Failure, leaders};
+use crate::{Failure, Harness, Outcome, leaders};
 
 /// The number of accounts.
-pub const ACCOUNTS: u64 = 10_000;
+const ACCOUNTS: u64 = 10_000;
 const BALANCE: i64 = 1000;
 const CALLERS: u64 = 64;
 const WINDOW: Duration = Duration::from_secs(4);
@@ -36,25 +37,22 @@ const SCAN_EVERY: Duration = Duration::from_millis(250);
 /// The number of writes per round for the single caller.
 const WRITES: u64 = 1000;
 
-type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
-
-/// What to measure.
+/// The options of `bench txn`.
+#[derive(Debug, Args)]
 pub struct Plan {
-    /// The path of the `kontiki` binary.
-    pub server: PathBuf,
-    /// The parent directory for the data.
-    pub directory: PathBuf,
-    /// The etcd to compare with, if any.
-    pub etcd: Option<Etcd>,
-    /// Another Kontiki program. If it is given, only transfers are measured, and compared with it
-    /// instead of etcd.
-    pub baseline: Option<PathBuf>,
-    /// How many of the accounts take part in transfers, at least two.
-    pub accounts: u64,
-    /// The number of rounds for each benchmark configuration.
-    pub rounds: u64,
-    /// The number of Kontiki partitions, at least two.
-    pub partitions: u32,
+    /// How many times each configuration is measured
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
+    rounds: u32,
+    /// Partitions that the accounts are spread over
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(2..=256))]
+    partitions: u32,
+    /// How many of the accounts take part in transfers; with fewer, more transfers conflict
+    #[arg(
+        long,
+        default_value_t = ACCOUNTS,
+        value_parser = clap::value_parser!(u64).range(2..=ACCOUNTS)
+    )]
+    accounts: u64,
 }
 
 #[derive(Clone)]
@@ -229,16 +227,6 @@ fn check_total(sum: i64) -> Outcome<()> {
     }
 }
 
-/// Starts etcd and creates the bank accounts in it.
-async fn etcd_bank(etcd: &Etcd, directory: &Path) -> Outcome<(EtcdServers, Bank)> {
-    let mut nodes = etcd.start(directory)?;
-    let leader = nodes.leader().await?;
-    let bank =
-        Bank::Etcd(KvClient::new(channel(&nodes.members().addrs()[leader as usize - 1]).await?));
-    bank.fill().await?;
-    Ok((nodes, bank))
-}
-
 /// Returns the median latency, in microseconds, of writes that put one key for each byte in
 /// `firsts`. Each key begins with its byte.
 async fn latency_us(client: &Client, firsts: &[u8]) -> Outcome<f64> {
@@ -254,69 +242,44 @@ async fn latency_us(client: &Client, firsts: &[u8]) -> Outcome<f64> {
     Ok(Spread::of(&took).median)
 }
 
-/// Returns the medians of the pairs' first and second values, and the median and range of their
-/// ratios as text.
-fn compared(pairs: &[(f64, f64)]) -> (f64, f64, String) {
-    let of =
-        |figure: fn(&(f64, f64)) -> f64| Spread::of(&pairs.iter().map(figure).collect::<Vec<_>>());
-    let Spread { median, least, most } = of(|pair| pair.0 / pair.1);
-    (
-        of(|pair| pair.0).median,
-        of(|pair| pair.1).median,
-        format!("{median:.2} ({least:.2} to {most:.2})"),
-    )
+/// Returns the medians of two series, and the median and range of their ratios as text.
+fn compared(ours: &Series, theirs: &Series) -> (f64, f64, String) {
+    let median = |series: &Series| series.spread().unwrap_or_default().median;
+    let ratio = ours.times(theirs).unwrap_or_default();
+    (median(ours), median(theirs), format!("{:.2} ({ratio})", ratio.median))
 }
 
-/// Runs the benchmark, and passes each line of the result to `say`.
-pub async fn run(plan: &Plan, say: &dyn Fn(&str)) -> Result<(), Failure> {
-    measure(plan, say).await.map_err(Failure::doing("measuring transactions"))
+/// Runs the benchmark, and reports each line of the result as progress. With a `baseline`, which is
+/// another Kontiki program, it measures only transfers, and compares them with its own.
+pub async fn run(
+    plan: &Plan,
+    baseline: Option<&Path>,
+    harness: &Harness<'_>,
+) -> Result<(), Failure> {
+    measure(plan, baseline, harness).await.map_err(Failure::doing("measuring transactions"))
 }
 
-async fn start(
-    program: &Path,
-    name: &str,
-    partitions: u32,
-    directory: &Path,
-) -> Outcome<(Servers, Client)> {
-    let members = Members::on_loopback(3)?;
-    let addrs = members.addrs();
-    let settings = ClusterSettings {
-        binary: program.to_owned(),
-        directory: directory.to_owned(),
-        name: name.to_owned(),
-        members,
-        partitions,
-        http: None,
-        flags: vec![],
-    };
-
-    let mut servers = Servers::start(settings, &[1, 2, 3])?;
-    let client = processes::connect(&mut servers, &addrs, &ClientOptions::default()).await?;
-    processes::wait_until_served(&mut servers, &client, addrs.len()).await?;
-    leaders::wait_until_placed(&client, servers.settings()).await?;
-    Ok((servers, client))
+async fn start(plan: &Plan, harness: &Harness<'_>, program: &Path) -> Outcome<(Cluster, Client)> {
+    let layout = Layout { partitions: plan.partitions, ..Layout::of(program) };
+    let mut cluster = Cluster::start(harness, System::Kontiki(layout)).await?;
+    let client = cluster.client().await?;
+    leaders::wait_until_gathered(&client).await?;
+    Ok((cluster, client))
 }
 
 /// Measures the transfers of two stores in turns, and describes the result.
-async fn compare_transfers(
-    plan: &Plan,
-    ours: &Bank,
-    theirs: &Bank,
-    their_name: &str,
-) -> Outcome<String> {
-    let Plan { accounts, partitions, .. } = *plan;
-    let mut pairs = Vec::new();
+async fn compare_transfers(plan: &Plan, banks: [&Bank; 2], their_name: &str) -> Outcome<String> {
+    let Plan { accounts, partitions, rounds } = *plan;
     let mut starved = [0, 0];
-    for round in 0..plan.rounds {
-        let our_turn = ours.transfers(round, accounts).await?;
-        let their_turn =
-            theirs.transfers(round, accounts).await.map_err(Failure::doing(their_name))?;
-        pairs.push((our_turn.per_second(), their_turn.per_second()));
-        starved[0] += our_turn.starved;
-        starved[1] += their_turn.starved;
-    }
+    let turn = async |round: u32, at: usize| {
+        let done = banks[at].transfers(u64::from(round - 1), accounts).await;
+        let done = done.map_err(Failure::doing(["Kontiki", their_name][at]))?;
+        starved[at] += done.starved;
+        Outcome::Ok(Some(done.per_second()))
+    };
+    let rates = in_turns(rounds, &[0, 1], turn).await?;
 
-    let (ours, theirs, ratio) = compared(&pairs);
+    let (ours, theirs, ratio) = compared(&rates.series(0), &rates.series(1));
     let case = format!("{CALLERS} callers, {accounts} accounts, {partitions} partitions");
     let starved = format!("{} and {} conflicted until their timeout", starved[0], starved[1]);
     Ok(format!(
@@ -324,43 +287,44 @@ async fn compare_transfers(
     ))
 }
 
-async fn measure(plan: &Plan, say: &dyn Fn(&str)) -> Outcome<()> {
-    let directory =
-        tempfile::Builder::new().prefix("kontiki-bench-").tempdir_in(&plan.directory)?;
-    let (_servers, client) = start(&plan.server, "txn", plan.partitions, directory.path()).await?;
+async fn measure(plan: &Plan, baseline: Option<&Path>, harness: &Harness<'_>) -> Outcome<()> {
+    let (_cluster, client) = start(plan, harness, &harness.server).await?;
     let ours = Bank::Kontiki(client.clone());
 
-    if let Some(program) = &plan.baseline {
-        let (_servers, client) =
-            start(program, "baseline", plan.partitions, directory.path()).await?;
+    if let Some(program) = baseline {
+        let (_cluster, client) = start(plan, harness, program).await?;
         let theirs = Bank::Kontiki(client);
         tokio::try_join!(ours.fill(), theirs.fill())?;
-        say(&compare_transfers(plan, &ours, &theirs, "baseline").await?);
+        harness.say(&compare_transfers(plan, [&ours, &theirs], "baseline").await?);
         return Ok(());
     }
 
-    let mut pairs = Vec::new();
-    for _ in 0..plan.rounds {
-        pairs.push((latency_us(&client, &[0, u8::MAX]).await?, latency_us(&client, &[0]).await?));
-    }
-    let (txn, put, ratio) = compared(&pairs);
-    say(&format!(
+    let writes: [&[u8]; 2] = [&[0, u8::MAX], &[0]];
+    let turn = async |_, at: usize| latency_us(&client, writes[at]).await.map(Some);
+    let times = in_turns(plan.rounds, &[0, 1], turn).await?;
+    let (txn, put, ratio) = compared(&times.series(0), &times.series(1));
+    harness.say(&format!(
         "one caller: a write over two partitions {txn:.0} us, a put {put:.0} us: {ratio}; target \
          under 2.5"
     ));
     client.delete_all().await?;
 
     ours.fill().await?;
-    let Some(etcd) = &plan.etcd else {
+    let Some(etcd) = &harness.etcd else {
         let turn = ours.transfers(0, plan.accounts).await?;
-        say(&format!(
+        harness.say(&format!(
             "{:.0} transfers per second, and {} timeouts; {HOW_TO_INSTALL}",
             turn.per_second(),
             turn.starved
         ));
         return Ok(());
     };
-    let (_nodes, theirs) = etcd_bank(etcd, directory.path()).await?;
-    say(&compare_transfers(plan, &ours, &theirs, &format!("etcd {}", etcd.version)).await?);
+
+    let mut cluster = Cluster::start(harness, System::Etcd(etcd)).await?;
+    let leader = cluster.leader().await?;
+    let theirs = Bank::Etcd(KvClient::new(channel(cluster.members.addr(leader)).await?));
+    theirs.fill().await?;
+    let name = format!("etcd {}", etcd.version);
+    harness.say(&compare_transfers(plan, [&ours, &theirs], &name).await?);
     Ok(())
 }

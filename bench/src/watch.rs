@@ -8,7 +8,7 @@
 //!                    without etcd
 //!   audience         watchers, and the events that they have received
 //!   writers          callers that put, as fast as they can or at a fixed rate
-//!   store            a cluster of either system, and connections (links) to it
+//!   store            connections (links) to a cluster of either system
 //!   score            combines the rounds into figures with their targets
 //! ```
 
@@ -23,19 +23,17 @@ mod store;
 mod tests;
 mod writers;
 
-use std::error::Error;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 
-use self::score::Sample;
-use self::store::Store;
-use crate::Failure;
-use crate::etcd::{Etcd, HOW_TO_INSTALL};
+use self::score::{Sample, Side};
+use crate::cluster::{Cluster, System};
+use crate::etcd::HOW_TO_INSTALL;
 use crate::figure::Figure;
-
-type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
+use crate::processes::Layout;
+use crate::rounds::in_turns;
+use crate::{Failure, Harness, Outcome};
 
 /// What to measure.
 #[derive(Clone, Debug, Args)]
@@ -127,81 +125,67 @@ impl Part {
     }
 }
 
-/// A run of `bench watch`: its plan, the programs and the directory that it uses, and its progress
-/// callback.
-pub struct Run<'a> {
-    /// What to measure.
-    pub plan: &'a Plan,
-    /// The path of the `kontiki` binary.
-    pub server: PathBuf,
-    /// The directory for the clusters' data.
-    pub directory: PathBuf,
-    /// The etcd to compare with, if any.
-    pub etcd: Option<Etcd>,
-    /// Receives each measurement and each result as a line of text, as soon as it is known.
-    pub say: &'a dyn Fn(&str),
+/// Runs the selected experiments. An experiment that fails yields no results and does not stop the
+/// others. The returned error names the failed experiment.
+pub async fn run(plan: &Plan, harness: &Harness<'_>) -> (Vec<Figure>, Result<(), Failure>) {
+    if harness.etcd.is_none() {
+        harness.say(HOW_TO_INSTALL);
+    }
+
+    let mut all = Vec::new();
+    let mut failed = Vec::new();
+    for &part in Part::value_variants().iter().filter(|part| plan.includes(**part)) {
+        let rounds = if part == Part::Leases { 1 } else { plan.rounds };
+        let measure = async |_, side| turn(plan, harness, part, side).await;
+        match in_turns(rounds, &[Side::Kontiki, Side::Etcd], measure).await {
+            Ok(samples) => {
+                for figure in score::figures(part.name(), &samples) {
+                    harness.say(&format!("{}; {}", figure.line(), figure.note));
+                    all.push(figure);
+                }
+            }
+            Err(failure) => {
+                harness.say(&failure.to_string());
+                failed.push(failure.to_string());
+            }
+        }
+    }
+    (all, if failed.is_empty() { Ok(()) } else { Err(Failure::new(failed.join("\n"))) })
 }
 
-impl Run<'_> {
-    /// Runs the selected experiments. An experiment that fails yields no results and does not stop
-    /// the others. The returned error names the failed experiment.
-    pub async fn measure(&self) -> (Vec<Figure>, Result<(), Failure>) {
-        if self.etcd.is_none() {
-            (self.say)(HOW_TO_INSTALL);
-        }
-        let mut all = Vec::new();
-        let mut failed = Vec::new();
-        for part in Part::value_variants().iter().filter(|part| self.plan.includes(**part)) {
-            match self.part(*part).await {
-                Ok(figures) => {
-                    figures.iter().for_each(|figure| {
-                        (self.say)(&format!("{}; {}", figure.line(), figure.note))
-                    });
-                    all.extend(figures);
-                }
-                Err(failure) => {
-                    (self.say)(&failure.to_string());
-                    failed.push(failure.to_string());
-                }
-            }
-        }
-        (all, if failed.is_empty() { Ok(()) } else { Err(Failure::new(failed.join("\n"))) })
-    }
-
-    async fn part(&self, part: Part) -> Result<Vec<Figure>, Failure> {
-        let rounds = if part == Part::Leases { 1 } else { self.plan.rounds };
-        let mut ours = Vec::new();
-        let mut theirs = Vec::new();
-        for _ in 0..rounds {
-            ours.push(self.turn(part, None).await?);
-            if let Some(etcd) = self.etcd.as_ref().filter(|_| part != Part::Order) {
-                theirs.push(self.turn(part, Some(etcd)).await?);
-            }
-        }
-        Ok(score::figures(part.name(), &ours, &theirs))
-    }
-
-    async fn turn(&self, part: Part, etcd: Option<&Etcd>) -> Result<Vec<Sample>, Failure> {
-        let plan = self.plan;
-        let measured = async {
+/// Measures one part on a new cluster, unless the part does not apply to that system.
+async fn turn(
+    plan: &Plan,
+    harness: &Harness<'_>,
+    part: Part,
+    side: Side,
+) -> Result<Option<Vec<Sample>>, Failure> {
+    let (system, name) = match (side, &harness.etcd) {
+        (Side::Kontiki, _) => {
             let flags = if part == Part::Order { order::flags() } else { Vec::new() };
-            let store =
-                &mut Store::start(&self.server, etcd, &self.directory, part == Part::Etcd, flags)
-                    .await?;
-            match part {
-                Part::Events => events::throughput(plan, store).await,
-                Part::Lag => events::lag(plan, store).await,
-                Part::Silence => events::silence(store).await,
-                Part::Lock => leases::lock(plan, store).await,
-                Part::Leases => leases::many(plan, store).await,
-                Part::Etcd => front::measure(plan, store).await,
-                Part::Order => order::measure(plan, store).await,
-            }
-        };
+            let serves_etcd = part == Part::Etcd;
+            let layout = Layout { flags, serves_etcd, ..Layout::of(&harness.server) };
+            (System::Kontiki(layout), "Kontiki")
+        }
+        (Side::Etcd, Some(etcd)) if part != Part::Order => (System::Etcd(etcd), "etcd"),
+        (Side::Etcd, _) => return Ok(None),
+    };
 
-        let what = format!("{}, {}", part.name(), if etcd.is_some() { "etcd" } else { "Kontiki" });
-        let samples = measured.await.map_err(Failure::doing(&what))?;
-        samples.iter().for_each(|sample| (self.say)(&format!("  {what}: {sample}")));
-        Ok(samples)
-    }
+    let measured = async {
+        let store = &mut Cluster::start(harness, system).await?;
+        match part {
+            Part::Events => events::throughput(plan, store).await,
+            Part::Lag => events::lag(plan, store).await,
+            Part::Silence => events::silence(store).await,
+            Part::Lock => leases::lock(plan, store).await,
+            Part::Leases => leases::many(plan, store).await,
+            Part::Etcd => front::measure(plan, store).await,
+            Part::Order => order::measure(plan, store).await,
+        }
+    };
+
+    let what = format!("{}, {name}", part.name());
+    let samples = measured.await.map_err(Failure::doing(&what))?;
+    samples.iter().for_each(|sample| harness.say(&format!("  {what}: {sample}")));
+    Ok(Some(samples))
 }

@@ -9,23 +9,14 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::time::{Instant, sleep, timeout};
 
 pub use session::Session;
 
 use crate::Failure;
-use crate::children::Children;
-use crate::processes::Members;
+use crate::processes::{Members, data_dir};
 
 /// Where Debian installs ZooKeeper.
 pub const DEBIAN_JAR: &str = "/usr/share/java/zookeeper.jar";
-/// The number of nodes in the cluster.
-const NODES: u64 = 3;
-/// The time limit for all nodes to serve.
-const SERVES_WITHIN: Duration = Duration::from_secs(60);
-/// The interval between requests for the nodes' status, and the timeout of one.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
-const STATUS_WITHIN: Duration = Duration::from_secs(2);
 /// The timers of ZooKeeper's sample configuration, no HTTP port, and no limit on the connections
 /// from one address.
 const SETTINGS: &str = "tickTime=2000\n\
@@ -60,10 +51,15 @@ impl ZooKeeper {
         Ok(Self { jar: jar.to_owned(), version, warm_up })
     }
 
-    /// Starts three nodes with data in `directory`. Returns as soon as the processes exist.
-    pub fn start(&self, directory: &Path) -> Result<Ensemble, Failure> {
-        let clients = Members::on_loopback(NODES)?;
-        let (peers, elections) = Members::on_loopback(2 * NODES)?.halves();
+    /// Writes the settings of each node, and returns its command. It serves its address among
+    /// `clients`.
+    pub(crate) fn commands(
+        &self,
+        directory: &Path,
+        clients: &Members,
+    ) -> Result<Vec<(u64, Command)>, Failure> {
+        let peers = Members::on_loopback()?;
+        let elections = Members::on_loopback()?;
         let mut settings = SETTINGS.to_owned();
         for (((node, client), peer), election) in
             clients.all().iter().zip(peers.addrs()).zip(elections.addrs())
@@ -72,9 +68,9 @@ impl ZooKeeper {
             settings += &format!("server.{node}={peer}:{election_port};{client}\n");
         }
 
-        let mut children = Children::default();
-        for node in 1..=NODES {
-            let data = directory.join(format!("zookeeper-{node}"));
+        let mut commands = Vec::new();
+        for &(node, _) in clients.all() {
+            let data = data_dir(directory, node);
             let file = data.with_extension("cfg");
             std::fs::create_dir(&data)
                 .and_then(|()| std::fs::write(data.join("myid"), node.to_string()))
@@ -84,9 +80,10 @@ impl ZooKeeper {
                 .map_err(Failure::doing(format!("preparing {}", data.display())))?;
 
             let mut command = java(&self.jar, "org.apache.zookeeper.server.quorum.QuorumPeerMain");
-            children.spawn(node, command.arg(file), data.with_extension("log"))?;
+            command.arg(file);
+            commands.push((node, command));
         }
-        Ok(Ensemble { clients, children })
+        Ok(commands)
     }
 }
 
@@ -97,43 +94,17 @@ fn java(jar: &Path, class: &str) -> Command {
     command
 }
 
-/// Running nodes. They are killed when this is dropped.
-pub struct Ensemble {
-    clients: Members,
-    children: Children,
-}
-
-impl Ensemble {
-    /// The process ids.
-    pub fn pids(&self) -> Vec<u32> {
-        self.children.pids()
-    }
-
-    /// Waits until one node leads and the others follow, and returns the leader's address.
-    pub async fn leader(&mut self) -> Result<String, Failure> {
-        let start = Instant::now();
-        while start.elapsed() < SERVES_WITHIN {
-            self.children.check()?;
-            if let Ok(Some(addr)) = timeout(STATUS_WITHIN, leader_if_all_serve(&self.clients)).await
-            {
-                return Ok(addr);
-            }
-            sleep(LOOK_EVERY).await;
-        }
-        Err(Failure::new(format!("ZooKeeper's nodes did not all serve within {SERVES_WITHIN:?}")))
-    }
-}
-
-async fn leader_if_all_serve(nodes: &Members) -> Option<String> {
+/// Returns the leader, if all nodes serve.
+pub(crate) async fn agreed_leader(nodes: &Members) -> Option<u64> {
     let mut leader = None;
-    for addr in nodes.addrs() {
-        let mut stream = TcpStream::connect(&addr).await.ok()?;
+    for (node, addr) in nodes.all() {
+        let mut stream = TcpStream::connect(addr).await.ok()?;
         stream.write_all(b"srvr").await.ok()?;
         let mut status = String::new();
         stream.read_to_string(&mut status).await.ok()?;
 
         if status.lines().find_map(|line| line.strip_prefix("Mode: "))? == "leader" {
-            leader = Some(addr);
+            leader = Some(*node);
         }
     }
     leader

@@ -5,10 +5,10 @@ use clap::ValueEnum;
 use serde::Serialize;
 
 use super::counters::Counters;
-use crate::figure::Spread;
 use crate::keys::Distribution;
 use crate::load::Tally;
 use crate::operation::Operation;
+use crate::rounds::{Series, Spread};
 use crate::workload;
 
 /// How callers reach the store.
@@ -240,24 +240,20 @@ impl Row {
     /// Returns the median and range of one metric over all rounds, or `None` if no round has that
     /// metric.
     pub fn spread(&self, figure: impl Fn(&Measurement) -> Option<f64>) -> Option<Spread> {
-        let values: Vec<f64> = self.rounds.iter().filter_map(figure).collect();
-        (!values.is_empty()).then(|| Spread::of(&values))
+        self.series(figure).spread()
     }
 
-    /// Divides one metric of this row by that of `other` in each round, and returns the median and
-    /// range of the ratios. Rounds in which either value is missing, or the divisor is zero, are
-    /// left out.
+    /// Returns the ratios of one metric of this row to that of `other`.
     pub fn ratio(
         &self,
         other: &Self,
         figure: impl Fn(&Measurement) -> Option<f64>,
     ) -> Option<Spread> {
-        let pairs = self.rounds.iter().filter_map(|ours| {
-            let theirs = other.rounds.iter().find(|theirs| theirs.round == ours.round)?;
-            Some(figure(ours)? / figure(theirs).filter(|value| *value > 0.0)?)
-        });
-        let ratios: Vec<f64> = pairs.collect();
-        (!ratios.is_empty()).then(|| Spread::of(&ratios))
+        self.series(&figure).times(&other.series(&figure))
+    }
+
+    fn series(&self, figure: impl Fn(&Measurement) -> Option<f64>) -> Series {
+        self.rounds.iter().filter_map(|it| Some((it.round, figure(it)?))).collect()
     }
 }
 
@@ -301,21 +297,6 @@ pub(super) mod tests {
             unsent: 0,
         });
         Row { cell, rounds: rounds.collect() }
-    }
-
-    #[test]
-    fn ratios_are_those_of_pairs_not_of_medians() {
-        let ours = row(Way::Grpc, &[100.0, 40.0, 90.0]);
-        let theirs = row(Way::Etcd, &[50.0, 10.0, 90.0]);
-        let ratio = ours.ratio(&theirs, |round| Some(round.per_second)).expect("three pairs");
-        assert_eq!(ratio, Spread { median: 2.0, least: 1.0, most: 4.0 });
-        let mut lacks_the_second = theirs.clone();
-        lacks_the_second.rounds.remove(1);
-        assert_eq!(
-            ours.ratio(&lacks_the_second, |round| Some(round.per_second)).expect("two pairs").most,
-            2.0
-        );
-        assert!(ours.ratio(&row(Way::Etcd, &[]), |round| Some(round.per_second)).is_none());
     }
 
     #[test]

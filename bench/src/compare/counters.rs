@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::processes::Servers;
+use crate::cluster::Cluster;
 use crate::usage::threads_ms;
 
 /// The timeout of one request for the metrics.
@@ -27,8 +27,8 @@ pub(super) struct Counters {
 }
 
 impl Counters {
-    pub(super) async fn read(servers: &Servers) -> Self {
-        let Some(ports) = &servers.settings().http else { return Self::default() };
+    pub(super) async fn read(cluster: &Cluster) -> Self {
+        let Some(ports) = &cluster.http else { return Self::default() };
         let mut scrapes = Vec::new();
         for addr in ports.addrs() {
             let text = timeout(SCRAPE_WITHIN, scrape(&addr)).await.ok().and_then(Result::ok);
@@ -39,7 +39,7 @@ impl Counters {
         Self {
             fsyncs: total("log_fsync_seconds_count"),
             append_messages: total("raft_append_messages_total"),
-            compaction_ms: servers
+            compaction_ms: cluster
                 .pids()
                 .into_iter()
                 .map(|pid| threads_ms(pid, "rocksdb:low"))

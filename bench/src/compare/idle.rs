@@ -1,17 +1,14 @@
 //! The cost of a cluster that gets no requests.
 
-use std::path::Path;
 use std::time::Duration;
 
-use kontiki_client::ClientOptions;
 use serde::Serialize;
 use tokio::time::sleep;
 
-use super::Plan;
-use super::store::settings;
-use crate::processes::{self, Servers};
+use crate::cluster::{Cluster, System};
+use crate::processes::Layout;
 use crate::usage::Usage;
-use crate::{Failure, leaders};
+use crate::{Failure, Harness, leaders};
 
 /// How long to wait after startup for leaders to move, log files to be created, and partitions to
 /// quiesce.
@@ -31,22 +28,13 @@ pub struct Idle {
 }
 
 /// Starts a cluster and measures it without load.
-pub(super) async fn measure(
-    plan: &Plan,
-    partitions: u32,
-    directory: &Path,
-) -> Result<Idle, Failure> {
-    let cluster = settings(plan, partitions, directory)?;
-    let addrs = cluster.members.addrs();
-    let ids = cluster.members.all().iter().map(|(id, _)| *id).collect::<Vec<_>>();
-    let mut servers = Servers::start(cluster, &ids)?;
-    let client = processes::connect(&mut servers, &addrs, &ClientOptions::default()).await?;
-    processes::wait_until_served(&mut servers, &client, ids.len()).await?;
-    leaders::wait_until_placed(&client, servers.settings()).await?;
-    drop(client);
+pub(super) async fn measure(harness: &Harness<'_>, partitions: u32) -> Result<Idle, Failure> {
+    let layout = Layout { partitions, ..Layout::of(&harness.server) };
+    let mut cluster = Cluster::start(harness, System::Kontiki(layout)).await?;
+    leaders::wait_until_gathered(&cluster.client().await?).await?;
     sleep(SETTLES).await;
     let look =
-        || servers.pids().into_iter().map(|pid| Usage::of(&[pid])).collect::<Result<Vec<_>, _>>();
+        || cluster.pids().into_iter().map(|pid| Usage::of(&[pid])).collect::<Result<Vec<_>, _>>();
     let before = look()?;
     sleep(WINDOW).await;
     let used: Vec<Usage> =

@@ -12,12 +12,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::try_join_all;
 use kontiki::{Client, NamespaceId, key};
+use nix::sys::signal::Signal;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval};
 
-use super::store::{NODES, Running, Store};
+use crate::cluster::{Cluster, Protocol};
 use crate::connection::Connection;
-use crate::processes;
+use crate::processes::NODES;
 use crate::workload::{self, Source};
 use crate::{Failure, leaders};
 
@@ -29,75 +30,48 @@ const BACK_WITHIN: Duration = Duration::from_secs(20);
 /// before the process stops.
 const PUTS_AFTER_PAUSE: u64 = 10;
 
-impl Store {
-    /// Kills the leader, measures the outage, restarts the node, and waits until all three nodes
-    /// are healthy. Returns the outage in milliseconds.
-    pub(super) async fn kill_leader(&mut self) -> Result<f64, Failure> {
-        // Drawing the value takes milliseconds, which must not count towards the outage.
-        let value = Source::pool(0).slice(..workload::VALUE_BYTES);
-
-        match &mut self.running {
-            Running::Servers { servers, client } => {
-                let leader =
-                    leaders::wait_until_placed(client, servers.settings()).await?.first().copied();
-                let leader =
-                    leader.ok_or_else(|| Failure::new("no node leads a user partition"))?;
-                let mut left = Vec::new();
-                for (_, addr) in
-                    servers.settings().members.all().iter().filter(|(node, _)| *node != leader)
-                {
-                    left.push(Connection::grpc(addr).await?);
-                }
-                let keys = key_of_each_partition(client);
-
-                let killed = Instant::now();
-                servers.kill(leader)?;
-                let outages_ms =
-                    try_join_all(keys.iter().map(|key| first_put(killed, &left, *key, &value)))
-                        .await?;
-                let took_ms = outages_ms.into_iter().fold(0.0, f64::max);
-
-                servers.start_node(leader)?;
-                processes::wait_until_served(servers, client, NODES as usize).await?;
-                Ok(took_ms)
-            }
-            Running::Etcd(etcd) => {
-                let leader = etcd.leader().await?;
-                let mut left = Vec::new();
-                for (_, addr) in etcd.members().all().iter().filter(|(node, _)| *node != leader) {
-                    left.push(Connection::etcd(addr).await?);
-                }
-                let killed = Instant::now();
-                etcd.kill(leader)?;
-                let took_ms = first_put(killed, &left, 0, &value).await?;
-                etcd.start_node(leader)?;
-                etcd.leader().await?;
-                Ok(took_ms)
-            }
-            Running::Embedded(_) | Running::ZooKeeper(_) | Running::Floor { .. } => {
-                Err(Failure::new("failover is measured only for Kontiki's servers and etcd"))
-            }
-        }
+/// Kills the leader, measures the outage, restarts the node, and waits until all three nodes are
+/// healthy. Returns the outage in milliseconds.
+pub(super) async fn kill_leader(cluster: &mut Cluster) -> Result<f64, Failure> {
+    // Drawing the value takes milliseconds, which must not count towards the outage.
+    let value = Source::pool(0).slice(..workload::VALUE_BYTES);
+    let mut keys = vec![0];
+    if cluster.protocol == Protocol::Kontiki {
+        let client = cluster.client().await?;
+        leaders::wait_until_gathered(&client).await?;
+        keys = key_of_each_partition(&client);
     }
 
-    /// Pauses the leader of the only user partition while one caller puts, and then resumes it.
-    /// Returns the longest time that a put took, in milliseconds.
-    pub(super) async fn pause_leader(&mut self) -> Result<f64, Failure> {
-        let Running::Servers { servers, client } = &mut self.running else {
-            return Err(Failure::new("a silent leader is measured only for Kontiki's servers"));
-        };
-        let leader = leaders::wait_until_placed(client, servers.settings()).await?.first().copied();
-        let leader = leader.ok_or_else(|| Failure::new("no node leads a user partition"))?;
-
-        // These puts tell the client who leads, and wake the partition.
-        slowest_put(client).await?;
-        servers.pause(leader)?;
-        let slowest = slowest_put(client).await;
-        servers.resume(leader)?;
-
-        processes::wait_until_served(servers, client, NODES as usize).await?;
-        Ok(slowest?.as_secs_f64() * 1000.0)
+    let leader = cluster.leader().await?;
+    let mut left = Vec::new();
+    for node in (1..=NODES).filter(|node| *node != leader) {
+        left.push(cluster.connection(node).await?);
     }
+
+    let killed = Instant::now();
+    cluster.children.kill(leader)?;
+    let outages_ms =
+        try_join_all(keys.iter().map(|key| first_put(killed, &left, *key, &value))).await?;
+
+    cluster.children.spawn(leader)?;
+    cluster.wait_until_served().await?;
+    Ok(outages_ms.into_iter().fold(0.0, f64::max))
+}
+
+/// Pauses the leader of Kontiki's only user partition while one caller puts, and then resumes it.
+/// Returns the longest time that a put took, in milliseconds.
+pub(super) async fn pause_leader(cluster: &mut Cluster) -> Result<f64, Failure> {
+    let client = cluster.client().await?;
+    let leader = cluster.leader().await?;
+
+    // These puts tell the client who leads, and wake the partition.
+    slowest_put(&client).await?;
+    cluster.children.signal(leader, Signal::SIGSTOP)?;
+    let slowest = slowest_put(&client).await;
+    cluster.children.signal(leader, Signal::SIGCONT)?;
+
+    cluster.wait_until_served().await?;
+    Ok(slowest?.as_secs_f64() * 1000.0)
 }
 
 async fn slowest_put(client: &Client) -> Result<Duration, Failure> {

@@ -11,9 +11,10 @@ use super::Plan;
 use super::cell::{Cell, Measurement, Row, Way};
 use super::idle::Idle;
 use super::store::KEYS;
-use crate::Failure;
-use crate::figure::{self, Figure, Spread};
+use crate::figure::{self, Figure};
 use crate::machine::Machine;
+use crate::rounds::Spread;
+use crate::{Failure, Harness};
 
 /// A heading, and the function that extracts its figure from a measurement.
 type Column = (&'static str, fn(&Measurement) -> Option<f64>);
@@ -113,10 +114,10 @@ impl Measurement {
 }
 
 impl Report {
-    pub(super) fn new(plan: &Plan, machine: Machine) -> Self {
+    pub(super) fn new(plan: &Plan, harness: &Harness<'_>, machine: Machine) -> Self {
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         Self {
-            etcd: plan.etcd.as_ref().map(|etcd| etcd.version.clone()),
+            etcd: harness.etcd.as_ref().map(|etcd| etcd.version.clone()),
             zookeeper: plan.zookeeper.as_ref().map(|zookeeper| zookeeper.version.clone()),
             baseline: plan.baseline.as_ref().map(|program| program.display().to_string()),
             rounds: plan.rounds,

@@ -1,31 +1,23 @@
 //! A running three-node cluster of one of the compared systems, loaded with keys. Each group of
 //! benchmark configurations (`Block`) starts one on empty disks and removes it afterwards.
 
-use std::path::Path;
-use std::process::Command;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_client::{Client, ClientOptions};
-use tempfile::TempDir;
+use kontiki::ClientOptions;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cell::{Cell, Home, Way};
-use super::counters::Counters;
 use super::{Block, Plan};
-use crate::children::Children;
+use crate::cluster::{Cluster, Protocol, System};
 use crate::connection::Connection;
-use crate::embedded::EmbeddedLeader;
-use crate::etcd::EtcdServers;
 use crate::keys::Keyspace;
 use crate::load::{self, SCAN_ROWS};
-use crate::processes::{self, ClusterSettings, Members, Servers};
+use crate::processes::Layout;
 use crate::workload::{self, Source};
-use crate::zookeeper::{Ensemble, Session};
-use crate::{Failure, leaders};
+use crate::{Failure, Harness, leaders};
 
-/// The number of nodes in a cluster.
-pub(super) const NODES: u64 = 3;
 /// The timeout for an attempt at the first put, and the pause before the next attempt.
 const PUT_WITHIN: Duration = Duration::from_millis(250);
 const PUT_EVERY: Duration = Duration::from_millis(5);
@@ -38,213 +30,127 @@ const LOADED_BYTES_MAX: u64 = 128 * 1024 * 1024;
 /// The number of connections used to write the keys.
 const FILL_CONNECTIONS: usize = 12;
 
-/// The processes of a cluster, and a client to inspect them.
-pub(super) enum Running {
-    Servers { servers: Servers, client: Client },
-    Embedded(Box<EmbeddedLeader>),
-    Etcd(EtcdServers),
-    ZooKeeper(Ensemble),
-    Floor { children: Children, addr: String },
-}
-
 /// A cluster that is ready for measurement.
 pub(super) struct Store {
-    pub(super) running: Running,
+    pub(super) cluster: Cluster,
     seed: u64,
     pub(super) keyspace: Arc<Keyspace>,
     /// The time from starting three processes on empty disks to the first acknowledged put. It is
     /// measured only for Kontiki's servers and etcd.
     pub(super) first_put_ms: Option<f64>,
-    _directory: TempDir,
 }
 
 impl Store {
     /// Starts a cluster and writes its keys.
-    pub(super) async fn start(plan: &Plan, block: &Block, parent: &Path) -> Result<Self, Failure> {
-        let temporary = tempfile::tempdir_in(parent)
-            .map_err(Failure::doing("making a directory for a cluster"))?;
-        let directory = temporary.path();
-        let (mut running, first_put_ms) = match block.home {
-            Home::Servers => servers(plan, &plan.server, block, directory).await?,
-            Home::Baseline => {
-                let program = plan
-                    .baseline
-                    .as_ref()
-                    .ok_or_else(|| Failure::new("name the other program with --baseline"))?;
-                servers(plan, program, block, directory).await?
-            }
-            Home::Zookeeper => {
-                let zookeeper =
-                    plan.zookeeper.as_ref().ok_or_else(|| Failure::new("add --zookeeper"))?;
-                (Running::ZooKeeper(zookeeper.start(directory)?), None)
-            }
-            Home::Embedded => {
-                let cluster = settings(plan, 1, directory)?;
-                (Running::Embedded(Box::new(EmbeddedLeader::start(cluster).await?)), None)
-            }
-            Home::Etcd => etcd(plan, directory).await?,
-            Home::Floor => floor(block.value_bytes, directory).await?,
-        };
-
+    pub(super) async fn start(
+        plan: &Plan,
+        harness: &Harness<'_>,
+        block: &Block,
+    ) -> Result<Self, Failure> {
         let row_bytes = (workload::KEY_BYTES + block.value_bytes) as u64;
         let keys = plan
             .keys
             .unwrap_or(KEYS.min(LOADED_BYTES_MAX / row_bytes))
             .max(2 * u64::from(SCAN_ROWS));
         let keyspace = Arc::new(Keyspace::new(keys, block.value_bytes));
-        let filled = async {
-            let connections = connect(&mut running, Way::Grpc, FILL_CONNECTIONS, plan.seed).await?;
-            load::fill(&connections, &keyspace, plan.seed).await
-        };
-        match filled.await {
-            Ok(()) => {
-                Ok(Self { running, seed: plan.seed, keyspace, first_put_ms, _directory: temporary })
-            }
-            Err(failure) => {
-                stop(running).await;
-                Err(failure)
-            }
+        let system = system(plan, harness, block)
+            .ok_or_else(|| Failure::new(format!("there is no program for {:?}", block.home)))?;
+
+        let start = Instant::now();
+        let cluster = Cluster::launch(harness, system).await?;
+        let mut store = Self { cluster, seed: plan.seed, keyspace, first_put_ms: None };
+        if let Err(failure) = store.prepare(block.home, start).await {
+            store.cluster.stop().await;
+            return Err(failure);
         }
+        Ok(store)
+    }
+
+    async fn prepare(&mut self, home: Home, start: Instant) -> Result<(), Failure> {
+        let cluster = &mut self.cluster;
+        match home {
+            Home::Servers | Home::Baseline | Home::Etcd => {
+                self.first_put_ms = Some(first_put(cluster, start).await?)
+            }
+            // The floor has no elections and no store to open, so its startup time is meaningless.
+            Home::Floor => drop(first_put(cluster, start).await?),
+            Home::Embedded | Home::Zookeeper => {}
+        }
+
+        cluster.wait_until_served().await?;
+        if home == Home::Embedded {
+            leaders::lead(&cluster.client().await?, 1).await?;
+        } else if cluster.protocol == Protocol::Kontiki {
+            leaders::wait_until_gathered(&cluster.client().await?).await?;
+        }
+
+        let way = if home == Home::Embedded { Way::Embedded } else { Way::Grpc };
+        let connections = self.open(way, FILL_CONNECTIONS).await?;
+        load::fill(&connections, &self.keyspace, self.seed).await
     }
 
     /// Opens new connections to the current leaders, for one benchmark configuration.
     pub(super) async fn connect(&mut self, cell: &Cell) -> Result<Vec<Connection>, Failure> {
-        connect(&mut self.running, cell.way, cell.connections.min(cell.clients), self.seed).await
+        self.open(cell.way, cell.connections.min(cell.clients)).await
     }
 
-    /// The processes of all three nodes.
-    pub(super) fn pids(&self) -> Vec<u32> {
-        match &self.running {
-            Running::Servers { servers, .. } => servers.pids(),
-            Running::Embedded(node) => node.pids(),
-            Running::Etcd(etcd) => etcd.pids(),
-            Running::ZooKeeper(nodes) => nodes.pids(),
-            Running::Floor { children, .. } => children.pids(),
+    async fn open(&mut self, way: Way, count: usize) -> Result<Vec<Connection>, Failure> {
+        match way {
+            Way::Embedded => Ok(vec![Connection::Library(self.cluster.client().await?)]),
+            Way::Client | Way::Baseline => {
+                let options = ClientOptions { seed: Some(self.seed), ..ClientOptions::default() };
+                let mut connections = Vec::new();
+                for _ in 0..count {
+                    connections.push(Connection::Library(self.cluster.connect(&options).await?));
+                }
+                Ok(connections)
+            }
+            Way::Grpc | Way::Etcd | Way::Zookeeper | Way::Floor => {
+                self.cluster.at_leaders(count).await
+            }
         }
-    }
-
-    /// Reads the counters of Kontiki's servers. Other systems have none.
-    pub(super) async fn counters(&self) -> Counters {
-        let Running::Servers { servers, .. } = &self.running else { return Counters::default() };
-        Counters::read(servers).await
     }
 
     /// Returns how many of Kontiki's servers lead user partitions.
-    pub(super) async fn leading_nodes(&self) -> Option<usize> {
-        let Running::Servers { client, .. } = &self.running else { return None };
-        Some(leaders::node_count(&leaders::of_user_partitions(client).await.ok()?))
-    }
-
-    /// Stops all three nodes.
-    pub(super) async fn stop(self) {
-        stop(self.running).await;
-    }
-}
-
-async fn stop(running: Running) {
-    // Server processes are killed when they are dropped.
-    if let Running::Embedded(node) = running {
-        node.stop().await;
-    }
-}
-
-/// Returns the settings for a Kontiki cluster.
-pub(super) fn settings(
-    plan: &Plan,
-    partitions: u32,
-    directory: &Path,
-) -> Result<ClusterSettings, Failure> {
-    Ok(ClusterSettings {
-        binary: plan.server.clone(),
-        directory: directory.to_owned(),
-        name: "bench".to_owned(),
-        members: Members::on_loopback(NODES)?,
-        partitions,
-        http: None,
-        flags: Vec::new(),
-    })
-}
-
-fn options(seed: u64) -> ClientOptions {
-    ClientOptions { seed: Some(seed), ..ClientOptions::default() }
-}
-
-async fn servers(
-    plan: &Plan,
-    program: &Path,
-    block: &Block,
-    directory: &Path,
-) -> Result<(Running, Option<f64>), Failure> {
-    let http = Some(Members::on_loopback(NODES)?);
-    let mut cluster = ClusterSettings {
-        binary: program.to_owned(),
-        http,
-        ..settings(plan, block.partitions, directory)?
-    };
-    if block.cells.iter().any(|cell| cell.is_sustained) {
-        // This halves the memtables, so that compactions begin within the turn.
-        cluster.flags.push("--memory=512MiB".to_owned());
-    }
-
-    let addrs = cluster.members.addrs();
-    let ids = cluster.members.all().iter().map(|(id, _)| *id).collect::<Vec<_>>();
-    let start = Instant::now();
-    let mut servers = Servers::start(cluster, &ids)?;
-    let first_put_ms = first_put(start, || servers.check(), || Connection::grpc(&addrs[0])).await?;
-    let client = processes::connect(&mut servers, &addrs, &options(plan.seed)).await?;
-    processes::wait_until_served(&mut servers, &client, ids.len()).await?;
-    leaders::wait_until_placed(&client, servers.settings()).await?;
-    Ok((Running::Servers { servers, client }, Some(first_put_ms)))
-}
-
-async fn etcd(plan: &Plan, directory: &Path) -> Result<(Running, Option<f64>), Failure> {
-    let etcd = plan.etcd.as_ref().ok_or_else(|| Failure::new(crate::etcd::HOW_TO_INSTALL))?;
-    let start = Instant::now();
-    let mut etcd = etcd.start(directory)?;
-    let addr = etcd.members().addrs().swap_remove(0);
-    let first_put_ms = first_put(start, || etcd.check(), || Connection::etcd(&addr)).await?;
-    Ok((Running::Etcd(etcd), Some(first_put_ms)))
-}
-
-async fn floor(value_bytes: usize, directory: &Path) -> Result<(Running, Option<f64>), Failure> {
-    let own = std::env::current_exe().map_err(Failure::doing("finding this program's own path"))?;
-    let members = Members::on_loopback(NODES)?;
-    let leader = members.addrs().swap_remove(0);
-    let followers = members.addrs().split_off(1);
-    let mut children = Children::default();
-    for (node, addr) in members.all() {
-        let file = directory.join(format!("floor-{node}"));
-        let mut command = Command::new(&own);
-        command
-            .args(["floor", "--listen", addr, "--value-bytes", &value_bytes.to_string()])
-            .arg("--file")
-            .arg(&file);
-        if *addr == leader {
-            command.args(["--followers", &followers.join(",")]);
+    pub(super) async fn leading_nodes(&mut self) -> Option<usize> {
+        if self.cluster.protocol != Protocol::Kontiki || !self.cluster.embedded.is_empty() {
+            return None;
         }
-        children.spawn(*node, &mut command, file.with_extension("log"))?;
+        let client = self.cluster.client().await.ok()?;
+        Some(leaders::node_count(&leaders::of_user_partitions(&client).await.ok()?))
     }
-    first_put(Instant::now(), || children.check(), || Connection::etcd(&leader)).await?;
-    // The floor has no elections, and no catalogue or store to open, so its startup time is
-    // meaningless.
-    Ok((Running::Floor { children, addr: leader }, None))
+}
+
+/// Returns the system that a block measures, if the run has its program.
+fn system<'a>(plan: &'a Plan, harness: &'a Harness<'_>, block: &Block) -> Option<System<'a>> {
+    let servers = |program: &'a PathBuf| {
+        let mut layout =
+            Layout { partitions: block.partitions, serves_metrics: true, ..Layout::of(program) };
+        if block.cells.iter().any(|cell| cell.is_sustained) {
+            // This halves the memtables, so that compactions begin within the turn.
+            layout.flags.push("--memory=512MiB".to_owned());
+        }
+        System::Kontiki(layout)
+    };
+    Some(match block.home {
+        Home::Servers => servers(&harness.server),
+        Home::Baseline => servers(plan.baseline.as_ref()?),
+        Home::Embedded => System::Kontiki(Layout { embedded: 1, ..Layout::of(&harness.server) }),
+        Home::Etcd => System::Etcd(harness.etcd.as_ref()?),
+        Home::Zookeeper => System::ZooKeeper(plan.zookeeper.as_ref()?),
+        Home::Floor => System::Floor(block.value_bytes),
+    })
 }
 
 /// Retries a put against a starting node until it is acknowledged. Returns the milliseconds since
 /// `start`.
-async fn first_put<F>(
-    start: Instant,
-    mut check: impl FnMut() -> Result<(), Failure>,
-    connect: impl Fn() -> F,
-) -> Result<f64, Failure>
-where
-    F: Future<Output = Result<Connection, Failure>>,
-{
+async fn first_put(cluster: &mut Cluster, start: Instant) -> Result<f64, Failure> {
     let value = Source::pool(0).slice(..workload::VALUE_BYTES);
     loop {
-        check()?;
+        cluster.children.check()?;
         let put = async {
-            connect()
+            cluster
+                .connection(1)
                 .await
                 .map_err(|error| error.to_string())?
                 .put(workload::key(0), value.clone())
@@ -263,52 +169,4 @@ where
             Err(_) => sleep(PUT_EVERY).await,
         }
     }
-}
-
-/// Opens connections to a cluster. `way` matters only for Kontiki's servers, which have two access
-/// paths.
-async fn connect(
-    running: &mut Running,
-    way: Way,
-    count: usize,
-    seed: u64,
-) -> Result<Vec<Connection>, Failure> {
-    let mut connections = Vec::with_capacity(count);
-    match running {
-        Running::Embedded(node) => connections.push(Connection::Library(node.client())),
-        Running::Servers { servers, client } if way == Way::Grpc => {
-            for _ in 0..count {
-                connections
-                    .push(Connection::grpc_at_leaders(client, &servers.settings().members).await?);
-            }
-        }
-        Running::ZooKeeper(nodes) => {
-            let leader = nodes.leader().await?;
-            for _ in 0..count {
-                connections.push(Connection::ZooKeeper(Session::open(&leader).await?));
-            }
-        }
-        Running::Servers { servers, .. } => {
-            let addrs = servers.settings().members.addrs();
-            for _ in 0..count {
-                connections.push(Connection::Library(
-                    processes::connect(servers, &addrs, &options(seed)).await?,
-                ));
-            }
-        }
-        Running::Floor { addr, .. } => {
-            for _ in 0..count {
-                connections.push(Connection::etcd(addr).await?);
-            }
-        }
-        Running::Etcd(etcd) => {
-            let leader = etcd.leader().await?;
-            let addr = etcd.members().addr(leader).unwrap_or_default();
-            for _ in 0..count {
-                connections.push(Connection::etcd(addr).await?);
-            }
-        }
-    }
-
-    Ok(connections)
 }

@@ -6,8 +6,9 @@ use std::time::Duration;
 use super::cell::{Cell, Measurement, Row, Way};
 use super::idle::Idle;
 use super::report::{After, Report};
-use crate::figure::{Figure, Limit, Spread};
+use crate::figure::{Figure, Limit};
 use crate::operation::Operation;
+use crate::rounds::Spread;
 
 /// The metric that a performance target applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

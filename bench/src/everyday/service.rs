@@ -1,18 +1,15 @@
 //! Kontiki's side of the benchmark: three instances of a service in this process, each with a node
 //! and its own callers.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use futures::future::join_all;
-use kontiki::{Client, Node, SettingsChange, SplitLimit, WriteBatch};
+use kontiki::{Client, SettingsChange, SplitLimit, WriteBatch};
 use kontiki_recipes::Lock;
 use rand::RngExt as _;
 use rand::rngs::SmallRng;
-use tempfile::TempDir;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -20,11 +17,9 @@ use super::calls::{Call, KEYS, VALUE_BYTES};
 use super::jobs::{BACKLOG_PER_SECOND, Jobs};
 use super::users::{AGES, GAP_BITS, Users, mail, user};
 use super::{Outcome, Plan};
-use crate::embedded::start_in_process;
+use crate::cluster::Cluster;
 use crate::leaders;
-use crate::processes::Members;
 
-const INSTANCES: usize = 3;
 const BATCH_KEYS: u64 = 5000;
 const TTL: Duration = Duration::from_secs(3600);
 /// A node delays the writes of a load while its compactions catch up.
@@ -129,23 +124,17 @@ impl Instance {
 /// The three instances.
 pub(super) struct Service<'a> {
     plan: &'a Plan,
-    nodes: Vec<Node>,
     instances: Vec<Instance>,
     /// The version of the table, which each upgrade raises.
     version: u32,
-    _directory: TempDir,
 }
 
 impl<'a> Service<'a> {
-    pub(super) async fn start(parent: &Path, plan: &'a Plan) -> Outcome<Self> {
-        let directory = tempfile::Builder::new().prefix("kontiki-bench-").tempdir_in(parent)?;
-        let members = Members::on_loopback(INSTANCES as u64)?;
-        let nodes = start_in_process(directory.path(), &members).await?;
-
+    pub(super) async fn open(cluster: &Cluster, plan: &'a Plan) -> Outcome<Self> {
         let mut clients = Vec::new();
-        for node in &nodes {
+        for node in &cluster.embedded {
             clients.push(if plan.remote {
-                Client::connect(members.addrs()).await?
+                Client::connect(cluster.members.addrs()).await?
             } else {
                 node.client()
             });
@@ -168,7 +157,7 @@ impl<'a> Service<'a> {
                 partitions: plan.partitions,
             });
         }
-        Ok(Self { plan, nodes, instances, version, _directory: directory })
+        Ok(Self { plan, instances, version })
     }
 
     /// Fixes the partitions, writes the rows and keys, and completes the jobs.
@@ -242,9 +231,5 @@ impl<'a> Service<'a> {
             self.load_users().await?;
         }
         Ok(rate)
-    }
-
-    pub(super) async fn stop(self) {
-        join_all(self.nodes.iter().map(Node::stop)).await;
     }
 }

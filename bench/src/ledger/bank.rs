@@ -2,26 +2,27 @@
 //! embedded node and its own callers.
 
 use std::cmp::Reverse;
-use std::error::Error;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
 use kontiki::{Client, ErrorKind, Node, Transaction, WriteBatch};
 use kontiki_recipes::Table;
 use rand::RngExt as _;
 use rand::rngs::SmallRng;
-use tempfile::TempDir;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::percentile_99;
-use crate::embedded::start_in_process;
-use crate::leaders;
-use crate::processes::Members;
+use super::{Turn, speed};
+use crate::{Outcome, leaders};
 
 const INSTANCES: usize = 3;
+/// The names of the instances' shares of the commits, as if all had equally many callers. The
+/// instance whose node leads the most partitions comes first.
+const SHARES: [&str; INSTANCES] = [
+    "share of the leader's instance",
+    "share of a follower's instance",
+    "share of the other follower's",
+];
 /// pgbench's numbers of tellers and accounts for each branch.
 const TELLERS: u64 = 10;
 const ACCOUNTS: u64 = 100_000;
@@ -30,26 +31,13 @@ const AMOUNT: i64 = 5;
 /// The number of accounts that one write creates.
 const BATCH_ROWS: u64 = 2000;
 
-type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 type Balances = Table<u64, i64>;
 
 /// How a transfer is written.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq)]
 pub(super) enum Method {
     Transaction,
     Counters,
-}
-
-/// The result of one timed run.
-pub(super) struct Turn {
-    pub(super) per_second: f64,
-    /// Each instance's share of the commits, as if all had equally many callers. The instance whose
-    /// node leads the most partitions comes first.
-    pub(super) percent: [f64; INSTANCES],
-    /// The 99th percentile of the time of a transfer, in ms.
-    pub(super) p99_ms: f64,
-    /// The transfers that conflicted until their timeout.
-    pub(super) starved: u32,
 }
 
 /// What one caller has done in a turn.
@@ -150,20 +138,14 @@ async fn deposit(tx: &mut Transaction, table: &Balances, id: u64) -> Result<(), 
 
 /// The three instances, in the order of their node ids.
 pub(super) struct Bank {
-    nodes: Vec<Node>,
     instances: Vec<Arc<Instance>>,
-    _directory: TempDir,
 }
 
 impl Bank {
-    /// Starts the nodes with their default settings, and creates the accounts.
-    pub(super) async fn start(parent: &Path, scale: u64) -> Outcome<Self> {
-        let directory = tempfile::Builder::new().prefix("kontiki-bench-").tempdir_in(parent)?;
-        let members = Members::on_loopback(INSTANCES as u64)?;
-        let nodes = start_in_process(directory.path(), &members).await?;
-
+    /// Creates the accounts.
+    pub(super) async fn load(nodes: &[Node], scale: u64) -> Outcome<Self> {
         let mut instances = Vec::new();
-        for node in &nodes {
+        for node in nodes {
             instances.push(Arc::new(Instance::new(node.client(), scale)?));
         }
 
@@ -173,7 +155,7 @@ impl Bank {
                 .fold(WriteBatch::new(), |batch, id| batch.put(accounts.stored_key(&id), "0"));
             client.write(rows).await?;
         }
-        Ok(Self { nodes, instances, _directory: directory })
+        Ok(Self { instances })
     }
 
     /// Lets the callers, who are spread over the instances, transfer for `window`. Fails unless
@@ -223,17 +205,12 @@ impl Bank {
         });
         let per_caller = order.map(|at| f64::from(by_instance[at]) / f64::from(callers_at[at]));
         let total = per_caller.iter().sum::<f64>().max(f64::MIN_POSITIVE);
-        let percent = per_caller.map(|commits| 100.0 * commits / total);
-        let p99_ms = percentile_99(all.times).as_secs_f64() * 1000.0;
-        Ok(Turn {
-            per_second: f64::from(all.in_time) / window.as_secs_f64(),
-            percent,
-            p99_ms,
-            starved: all.starved,
-        })
-    }
 
-    pub(super) async fn stop(self) {
-        join_all(self.nodes.iter().map(Node::stop)).await;
+        let mut turn = speed(f64::from(all.in_time) / window.as_secs_f64(), all.times);
+        for (name, commits) in SHARES.into_iter().zip(per_caller) {
+            turn.push((name, 100.0 * commits / total, "%"));
+        }
+        turn.push(("conflicted until the timeout", f64::from(all.starved), "transfers"));
+        Ok(turn)
     }
 }

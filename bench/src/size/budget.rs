@@ -3,8 +3,9 @@
 
 use std::sync::Arc;
 
+use super::Run;
 use super::fill::fill;
-use super::{Cluster, Run};
+use crate::cluster::Cluster;
 use crate::connection::Connection;
 use crate::figure::{Figure, Limit};
 use crate::keys::Keyspace;
@@ -18,10 +19,10 @@ const LARGE_PUTS: usize = 1600;
 const LARGE_PUT_BYTES: usize = 512 * 1024;
 
 pub(super) async fn measure(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
-    let cluster =
+    let mut cluster =
         run.start(&["--memory", &format!("{BUDGET_MIB}MiB"), "--retention", "1m"]).await?;
     let keyspace = run.large_rows();
-    let library = cluster.library();
+    let library = [Connection::Library(cluster.client().await?)];
     let filled = fill(run, &library[0], &keyspace).await?;
     let mut figures = vec![
         run.figure("budget", "import", filled.megabytes_per_second, "MB/s", Limit::None),
@@ -51,7 +52,7 @@ pub(super) async fn measure(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
     // The puts go to all nodes, so some are forwarded. Rejecting a put is a valid response to this
     // load.
     let mut plain = Vec::new();
-    for addr in cluster.servers.settings().members.addrs() {
+    for addr in cluster.members.addrs() {
         plain.push(Connection::grpc(&addr).await?);
     }
     let few_keys = Arc::new(Keyspace::new(16, LARGE_PUT_BYTES));
@@ -65,12 +66,8 @@ pub(super) async fn measure(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
 
 /// Returns the highest peak resident memory of any node.
 fn peak_memory(run: &Run<'_>, cluster: &Cluster, after: &str) -> Result<Figure, Failure> {
-    let peaks: Vec<u64> = cluster
-        .servers
-        .pids()
-        .into_iter()
-        .map(usage::peak_resident_bytes)
-        .collect::<Result<_, _>>()?;
+    let peaks: Vec<u64> =
+        cluster.pids().into_iter().map(usage::peak_resident_bytes).collect::<Result<_, _>>()?;
     let mib = peaks.into_iter().max().unwrap_or(0) as f64 / f64::from(1 << 20);
     Ok(run.figure(
         "budget",

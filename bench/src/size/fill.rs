@@ -58,14 +58,14 @@ pub(super) async fn fill(
                         "a batch failed {attempts} times, the last time with: {error}"
                     )));
                 }
-                (run.say)(&format!("a batch failed: {error}"));
+                run.harness.say(&format!("a batch failed: {error}"));
                 failed_calls.set(failed_calls.get() + 1);
                 attempts += 1;
             }
 
             if said.get().elapsed() > SAY_EVERY {
                 said.set(Instant::now());
-                (run.say)(&format!("{first} of {count} keys written"));
+                run.harness.say(&format!("{first} of {count} keys written"));
             }
         }
 

@@ -1,161 +1,134 @@
 //! Measures gets, puts and memory with millions of small keys, against etcd.
 
-use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::cluster::await_quiet;
+use kontiki::{SettingsChange, SplitLimit};
+
 use super::fill::fill;
-use super::{Cluster, Run, SMALL_VALUE_BYTES, page_cache, rate};
+use super::{Run, SMALL_VALUE_BYTES, await_quiet, page_cache, rate};
+use crate::Outcome;
+use crate::cluster::{Cluster, System};
 use crate::connection::Connection;
-use crate::figure::{Figure, Limit, Spread};
+use crate::figure::{Figure, Limit};
 use crate::keys::Keyspace;
 use crate::operation::Operation;
+use crate::processes::NODES;
+use crate::rounds::{Results, in_turns};
 use crate::usage::Usage;
-use crate::{Failure, leaders};
 
 const FLAGS: [&str; 2] = ["--memory", "512MiB"];
 /// Connections that the callers of plain gRPC and of etcd share.
 const CONNECTIONS: usize = 12;
 
 /// An access path to a store.
-struct Way<'a> {
-    connections: &'a [Connection],
-    /// The directories of the store's data files.
-    data: Vec<PathBuf>,
-    /// The processes of its servers.
-    pids: Vec<u32>,
+#[derive(Clone, Copy, PartialEq)]
+enum Way {
+    Library,
+    Grpc,
+    Etcd,
 }
 
-impl<'a> Way<'a> {
-    fn to(cluster: &Cluster, connections: &'a [Connection]) -> Self {
-        Self { connections, data: cluster.tables(), pids: cluster.servers.pids() }
-    }
+/// The filled stores, with connections to them.
+struct Stores {
+    keyspace: Arc<Keyspace>,
+    kontiki: Cluster,
+    library: [Connection; 1],
+    plain: Vec<Connection>,
+    etcd: Option<(Cluster, Vec<Connection>)>,
 }
 
-/// The throughput of one access path in each round.
-struct Rates(Vec<f64>);
+impl Stores {
+    async fn fill(run: &Run<'_>) -> Outcome<Self> {
+        let keyspace = Arc::new(Keyspace::new(run.plan.keys, SMALL_VALUE_BYTES));
+        run.harness.say(&format!("writing {} keys to Kontiki", run.plan.keys));
+        let mut kontiki = run.start(&FLAGS).await?;
 
-impl Rates {
-    fn median(&self) -> f64 {
-        Spread::of(&self.0).median
+        // All keys stay in one partition, as etcd has them.
+        let client = kontiki.client().await?;
+        let whole =
+            SettingsChange::default().split_size(SplitLimit::Off).split_load(SplitLimit::Off);
+        client.change_partition_settings(whole).await?;
+        let library = [Connection::Library(client)];
+        fill(run, &library[0], &keyspace).await?;
+        let waited = await_quiet(&kontiki.pids()).await?;
+        run.harness.say(&format!("waited {} s for compactions", waited.as_secs()));
+
+        let mut etcd = None;
+        if let Some(program) = &run.harness.etcd {
+            run.harness.say(&format!("writing {} keys to etcd", run.plan.keys));
+            let mut cluster = Cluster::start(run.harness, System::Etcd(program)).await?;
+            let connections = cluster.at_leaders(CONNECTIONS).await?;
+            fill(run, &connections[0], &keyspace).await?;
+            etcd = Some((cluster, connections));
+        }
+
+        let plain = kontiki.at_leaders(CONNECTIONS).await?;
+        Ok(Self { keyspace, kontiki, library, plain, etcd })
     }
 
-    /// Returns the median, over all rounds, of this throughput divided by that of `other` in the
-    /// same round.
-    fn times(&self, other: &Self) -> f64 {
-        Spread::of(
-            &self.0.iter().zip(&other.0).map(|(ours, theirs)| ours / theirs).collect::<Vec<_>>(),
-        )
-        .median
-    }
-}
+    /// Measures the throughput of each access path. Each turn waits until the background work of
+    /// the previous one has ended.
+    async fn rates(&self, run: &Run<'_>, operation: Operation) -> Outcome<Results<Way>> {
+        let mut pids = self.kontiki.pids();
+        pids.extend(self.etcd.iter().flat_map(|(etcd, _)| etcd.pids()));
+        let nodes = || 1..=NODES;
+        let tables = || nodes().map(|node| page_cache::tables_of(&self.kontiki.data_dir(node)));
 
-/// Measures each access path once per round. Each measurement waits until the background work of
-/// the previous one has ended.
-async fn in_turns(
-    run: &Run<'_>,
-    ways: &[Way<'_>],
-    keyspace: &Arc<Keyspace>,
-    operation: Operation,
-) -> Result<Vec<Rates>, Failure> {
-    let mut rates: Vec<Rates> = ways.iter().map(|_| Rates(Vec::new())).collect();
-    let mut turn = 0;
-    let pids = ways.iter().flat_map(|way| way.pids.iter().copied()).collect::<BTreeSet<_>>();
-    let pids = Vec::from_iter(pids);
-    for round in 1..=run.plan.rounds {
-        (run.say)(&format!("{}, round {round}", operation.name()));
-        for (way, rates) in ways.iter().zip(&mut rates) {
+        let mut turn = 0;
+        let measure = async |round, way| -> Outcome<Option<f64>> {
+            let (connections, files): (&[_], Vec<_>) = match (way, &self.etcd) {
+                (Way::Library, _) => {
+                    run.harness.say(&format!("{}, round {round}", operation.name()));
+                    (&self.library, tables().collect())
+                }
+                (Way::Grpc, _) => (&self.plain, tables().collect()),
+                (Way::Etcd, Some((etcd, connections))) => {
+                    let database = |node| etcd.data_dir(node).join("member/snap");
+                    (connections, nodes().map(database).collect())
+                }
+                (Way::Etcd, None) => return Ok(None),
+            };
+
             turn += 1;
             await_quiet(&pids).await?;
-            page_cache::load(&way.data)?;
-            rates.0.push(rate(&run.turn(way.connections, keyspace, operation, turn).run().await?)?);
-        }
+            page_cache::load(&files)?;
+            let tally = run.turn(connections, &self.keyspace, operation, turn).run().await?;
+            Ok(Some(rate(&tally)?))
+        };
+        in_turns(run.plan.rounds, &[Way::Library, Way::Grpc, Way::Etcd], measure).await
     }
-    Ok(rates)
 }
 
-async fn filled_cluster(run: &Run<'_>) -> Result<(Cluster, Arc<Keyspace>), Failure> {
-    let keys = run.plan.keys;
-    (run.say)(&format!("writing {keys} keys to Kontiki"));
-    let cluster = run.start(&FLAGS).await?;
-    let keyspace = Arc::new(Keyspace::new(keys, SMALL_VALUE_BYTES));
-    cluster.disable_splits().await?;
-    fill(run, &cluster.library()[0], &keyspace).await?;
-    cluster.await_compactions(run).await?;
-    Ok((cluster, keyspace))
-}
+pub(super) async fn measure(run: &Run<'_>) -> Outcome<Vec<Figure>> {
+    let stores = Stores::fill(run).await?;
+    let gets = stores.rates(run, Operation::Get).await?;
+    let puts = stores.rates(run, Operation::Put).await?;
 
-async fn connections(
-    connect: impl AsyncFn() -> Result<Connection, Failure>,
-) -> Result<Vec<Connection>, Failure> {
-    futures::future::try_join_all((0..CONNECTIONS).map(|_| connect())).await
-}
-
-/// Opens plain gRPC connections to the leader of a cluster's only partition.
-async fn to_leader(cluster: &Cluster) -> Result<Vec<Connection>, Failure> {
-    let leader = leaders::of_user_partitions(&cluster.client).await?.first().copied();
-    let leader = leader.and_then(|node| cluster.servers.settings().members.addr(node));
-    let leader = leader.ok_or_else(|| Failure::new("the partition has no leader"))?;
-    connections(async || Connection::grpc(leader).await).await
-}
-
-pub(super) async fn measure(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
-    let (cluster, keyspace) = &filled_cluster(run).await?;
-    let directory = run.scratch()?;
-    let mut etcd = run.etcd.as_ref().map(|etcd| etcd.start(directory.path())).transpose()?;
-    let mut theirs = Vec::new();
-    if let Some(etcd) = &mut etcd {
-        (run.say)(&format!("writing {} keys to etcd", run.plan.keys));
-        let leader = etcd.leader().await?;
-        theirs = connections(async || {
-            Connection::etcd(etcd.members().addr(leader).unwrap_or_default()).await
-        })
-        .await?;
-        fill(run, &theirs[0], keyspace).await?;
-    }
-    let library = cluster.library();
-    let plain = to_leader(cluster).await?;
-    let mut ways = vec![Way::to(cluster, &library), Way::to(cluster, &plain)];
-    ways.extend(etcd.as_ref().map(|etcd| Way {
-        connections: &theirs,
-        data: etcd.databases(),
-        pids: etcd.pids(),
-    }));
-
-    let gets = in_turns(run, &ways, keyspace, Operation::Get).await?;
-    let puts = in_turns(run, &ways, keyspace, Operation::Put).await?;
     let mut figures = Vec::new();
     let rows = [
-        ("get, client library", &gets, 0, Limit::AtLeast(3.0)),
-        ("get, plain gRPC", &gets, 1, Limit::AtLeast(1.4)),
-        ("put, client library", &puts, 0, Limit::None),
-        ("put, plain gRPC", &puts, 1, Limit::None),
+        ("get, client library", &gets, Way::Library, Limit::AtLeast(3.0)),
+        ("get, plain gRPC", &gets, Way::Grpc, Limit::AtLeast(1.4)),
+        ("put, client library", &puts, Way::Library, Limit::None),
+        ("put, plain gRPC", &puts, Way::Grpc, Limit::None),
     ];
     for (name, rates, way, target) in rows {
-        figures.push(run.figure("keys", name, rates[way].median(), "per second", Limit::None));
-        if let Some(etcd) = rates.get(2) {
-            figures.push(run.figure(
-                "keys",
-                format!("{name}, times etcd"),
-                rates[way].times(etcd),
-                "times",
-                target,
-            ));
+        let ours = rates.series(way);
+        let rate = ours.spread().unwrap_or_default().median;
+        figures.push(run.figure("keys", name, rate, "per second", Limit::None));
+        if let Some(ratio) = ours.times(&rates.series(Way::Etcd)) {
+            let name = format!("{name}, times etcd");
+            figures.push(run.figure("keys", name, ratio.median, "times", target));
         }
     }
-    let megabytes =
-        |pids: Vec<u32>| Usage::of(&pids).map(|usage| usage.resident_bytes as f64 / 1e6);
-    let memory = megabytes(cluster.servers.pids())?;
+
+    let megabytes = |cluster: &Cluster| {
+        Usage::of(&cluster.pids()).map(|usage| usage.resident_bytes as f64 / 1e6)
+    };
+    let memory = megabytes(&stores.kontiki)?;
     figures.push(run.figure("keys", "memory of three nodes", memory, "MB", Limit::None));
-    if let Some(etcd) = &etcd {
-        figures.push(run.figure(
-            "keys",
-            "memory, times etcd",
-            memory / megabytes(etcd.pids())?,
-            "times",
-            Limit::AtMost(0.25),
-        ));
+    if let Some((etcd, _)) = &stores.etcd {
+        let ratio = memory / megabytes(etcd)?;
+        figures.push(run.figure("keys", "memory, times etcd", ratio, "times", Limit::AtMost(0.25)));
     }
     Ok(figures)
 }

@@ -7,9 +7,10 @@ use tokio::time::{Instant, sleep};
 
 use super::audience::{Audience, Heard};
 use super::score::{Sample, Target};
-use super::store::{At, Store};
+use super::store::{self, At};
 use super::writers::{Rows, Writers, stamp};
 use super::{Outcome, Plan};
+use crate::cluster::Cluster;
 use crate::figure::Limit::{self, AtLeast, AtMost};
 use crate::usage::Usage;
 use crate::workload::VALUE_BYTES;
@@ -47,7 +48,7 @@ struct Load {
 
 async fn cell(
     plan: &Plan,
-    store: &mut Store,
+    store: &mut Cluster,
     Load { letter, links, each, shares, rate, times_lag }: Load,
 ) -> Outcome<Cell> {
     let watchers = match (links, each) {
@@ -56,7 +57,7 @@ async fn cell(
         _ => format!("{} watchers on {links} connections", u64::from(links) * each),
     };
 
-    let listening = store.links(links as usize, At::All).await?;
+    let listening = store::links(store, links as usize, At::All).await?;
     let rows = Rows { letter, shares, value_bytes: VALUE_BYTES };
     let audience =
         Audience::gather(&listening, each, |number| rows.share(number), times_lag).await?;
@@ -67,13 +68,13 @@ async fn cell(
 /// in words.
 pub(super) async fn write_to(
     plan: &Plan,
-    store: &mut Store,
+    store: &mut Cluster,
     mut audience: Audience,
     watchers: String,
     rows: Rows,
     rate: Option<u32>,
 ) -> Outcome<Cell> {
-    let mut writers = Writers::start(&store.for_callers().await?, rows, rate);
+    let mut writers = Writers::start(&store::for_callers(store).await?, rows, rate);
     sleep(plan.window() / 4).await;
     audience.take()?;
 
@@ -107,7 +108,7 @@ pub(super) async fn write_to(
     })
 }
 
-pub(super) async fn throughput(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>> {
+pub(super) async fn throughput(plan: &Plan, store: &mut Cluster) -> Outcome<Vec<Sample>> {
     let alone = cell(
         plan,
         store,
@@ -145,7 +146,7 @@ pub(super) async fn throughput(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sa
     Ok(samples)
 }
 
-pub(super) async fn lag(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>> {
+pub(super) async fn lag(plan: &Plan, store: &mut Cluster) -> Outcome<Vec<Sample>> {
     let mut samples = Vec::new();
     for (letter, each, times) in [('a', 1, 0.7), ('b', SHARING, 0.2)] {
         let load = Load {
@@ -188,7 +189,7 @@ pub(super) async fn lag(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>> 
 
 /// Measures the median delay with ten watchers per connection, both when all receive the same few
 /// puts and when each watches its own keys.
-pub(super) async fn delays(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>> {
+pub(super) async fn delays(plan: &Plan, store: &mut Cluster) -> Outcome<Vec<Sample>> {
     let mut samples = Vec::new();
     let links = plan.connections;
     let loads = [
@@ -207,13 +208,15 @@ pub(super) async fn delays(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample
 
 /// Measures the gap in events when the leader is killed. etcd's callers and watchers are connected
 /// to the surviving nodes, whereas Kontiki's may have to reconnect.
-pub(super) async fn silence(store: &mut Store) -> Outcome<Vec<Sample>> {
+pub(super) async fn silence(store: &mut Cluster) -> Outcome<Vec<Sample>> {
     let rows = Rows { letter: 'a', shares: 1, value_bytes: VALUE_BYTES };
-    let listening = store.links(6, At::Followers).await?;
+    let listening = store::links(store, 6, At::Followers).await?;
     let mut audience = Audience::gather(&listening, 1, |_| rows.letter.into(), false).await?;
-    let _writers = Writers::regardless(store.links(2, At::Followers).await?, rows, LOOK_EVERY);
+    let _writers =
+        Writers::regardless(store::links(store, 2, At::Followers).await?, rows, LOOK_EVERY);
     silence_until_news(&mut audience).await?;
-    store.kill_leader().await?;
+    let leader = store.leader().await?;
+    store.children.kill(leader)?;
     let ms = silence_until_news(&mut audience).await? as f64 / 1e3;
     Ok(vec![Sample::new(
         "longest, when the leader is killed",

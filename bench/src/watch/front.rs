@@ -6,9 +6,10 @@ use futures::future::try_join_all;
 use tokio::time::Instant;
 
 use super::score::{Sample, Target};
-use super::store::{At, ETCD_CONNECTIONS, Link, Store};
+use super::store::{self, At, ETCD_CONNECTIONS, Link};
 use super::writers::CALLERS;
 use super::{Outcome, Plan, events};
+use crate::cluster::Cluster;
 use crate::figure::Limit::AtLeast;
 use crate::workload::{Source, VALUE_BYTES, key, mix};
 
@@ -51,11 +52,11 @@ async fn per_second(plan: &Plan, links: &[Link], pool: &Bytes, puts: bool) -> Ou
     Ok(f64::from(done.into_iter().sum::<Outcome<u32>>()?) / from.elapsed().as_secs_f64())
 }
 
-pub(super) async fn measure(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>> {
+pub(super) async fn measure(plan: &Plan, store: &mut Cluster) -> Outcome<Vec<Sample>> {
     let mut samples = Vec::new();
     let pool = Source::pool(1);
     for (at, place) in [(At::All, "all nodes"), (At::Leader, "the leader")] {
-        let links = store.links(ETCD_CONNECTIONS, at).await?;
+        let links = store::links(store, ETCD_CONNECTIONS, at).await?;
         for (what, puts, times) in [("puts", true, 1.5), ("ranges", false, 2.5)] {
             let rate = per_second(plan, &links, &pool, puts).await?;
             samples.push(Sample::new(

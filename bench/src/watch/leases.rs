@@ -10,9 +10,10 @@ use tokio::time::{Instant, interval, sleep, sleep_until};
 
 use super::audience::end_of;
 use super::score::{Sample, Target};
-use super::store::{At, Link, Store};
+use super::store::{self, At, Link};
 use super::writers::CALLERS;
 use super::{Outcome, Plan};
+use crate::cluster::Cluster;
 use crate::connection::etcd_v3::kv_client::KvClient;
 use crate::connection::etcd_v3::lease_client::LeaseClient;
 use crate::connection::etcd_v3::lock_client::LockClient;
@@ -84,8 +85,8 @@ async fn keep(link: &Link, granted: &[Granted], ttl: Duration) -> Outcome<()> {
 
 /// Measures leases that are left to expire, and then the same number that are kept alive for one
 /// TTL.
-pub(super) async fn many(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>> {
-    let links = store.for_callers().await?;
+pub(super) async fn many(plan: &Plan, store: &mut Cluster) -> Outcome<Vec<Sample>> {
+    let links = store::for_callers(store).await?;
     let ttl = Duration::from_secs(plan.ttl.into());
     let count = plan.leases;
     let grants = |prefix: &'static str| {
@@ -139,8 +140,8 @@ pub(super) async fn many(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>>
 
 /// Measures one caller's lock throughput. Each Kontiki lock has its own lease, whereas etcd's locks
 /// share one, as in an etcd client session.
-pub(super) async fn lock(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>> {
-    let rate = match store.links(1, At::Leader).await?.remove(0) {
+pub(super) async fn lock(plan: &Plan, store: &mut Cluster) -> Outcome<Vec<Sample>> {
+    let rate = match store::links(store, 1, At::Leader).await?.remove(0) {
         Link::Kontiki(client) => {
             let lock = Lock::new(&client, "lock");
             per_second(plan, async || Ok(lock.acquire().await?.release().await?)).await?

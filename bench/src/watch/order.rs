@@ -7,9 +7,10 @@ use tokio::time::Instant;
 use super::audience::Audience;
 use super::events::write_to;
 use super::score::{Sample, Target};
-use super::store::{At, Store};
+use super::store::{self, At};
 use super::writers::Rows;
 use super::{Outcome, Plan};
+use crate::cluster::Cluster;
 use crate::figure::Limit;
 use crate::workload::VALUE_BYTES;
 
@@ -24,8 +25,8 @@ pub(super) fn flags() -> Vec<String> {
     vec!["--boundaries".to_owned(), boundaries.join(",")]
 }
 
-pub(super) async fn measure(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>> {
-    let link = store.links(1, At::All).await?.pop().ok_or("no client")?;
+pub(super) async fn measure(plan: &Plan, store: &mut Cluster) -> Outcome<Vec<Sample>> {
+    let link = store::links(store, 1, At::All).await?.pop().ok_or("no client")?;
     let mut samples = Vec::new();
     for (rows, load) in [(HOT, "one hot partition"), (SPREAD, "spread writes")] {
         for (options, order) in
@@ -37,13 +38,13 @@ pub(super) async fn measure(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sampl
                 write_to(plan, store, audience, "1 watcher".to_owned(), rows, None).await?;
 
             let audience = Audience::one(&link, options).await?;
-            let entries_before = store.log_entries().await?;
+            let entries_before = log_entries(store).await?;
             let began = Instant::now();
             let steady =
                 write_to(plan, store, audience, "1 watcher".to_owned(), rows, Some(plan.rate))
                     .await?;
             let seconds = began.elapsed().as_secs_f64();
-            let entries = store.log_entries().await? - entries_before;
+            let entries = log_entries(store).await? - entries_before;
 
             let delay_ms = |quantile| steady.heard.lags.value_at_quantile(quantile) as f64 / 1e3;
             let figures = [
@@ -59,4 +60,11 @@ pub(super) async fn measure(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sampl
         }
     }
     Ok(samples)
+}
+
+/// Returns how many log entries the first node has applied, over all partitions.
+async fn log_entries(store: &mut Cluster) -> Outcome<u64> {
+    let statuses = store.client().await?.status().await?;
+    let (_, status) = statuses.into_iter().next().ok_or("the cluster has no node")?;
+    Ok(status?.partitions.iter().map(|replica| replica.applied_index).sum())
 }

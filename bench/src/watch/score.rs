@@ -3,7 +3,15 @@
 
 use std::fmt;
 
-use crate::figure::{Figure, Limit, Spread};
+use crate::figure::{Figure, Limit};
+use crate::rounds::{Results, Series};
+
+/// One of the compared systems.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Side {
+    Kontiki,
+    Etcd,
+}
 
 /// The target of a measurement.
 #[derive(Clone, Copy, Debug)]
@@ -53,41 +61,27 @@ impl fmt::Display for Sample {
 
 /// Computes an experiment's results from the samples of each round. Without etcd's samples, targets
 /// relative to etcd are omitted.
-pub(super) fn figures(
-    experiment: &'static str,
-    ours: &[Vec<Sample>],
-    theirs: &[Vec<Sample>],
-) -> Vec<Figure> {
+pub(super) fn figures(experiment: &'static str, all: &Results<Side, Vec<Sample>>) -> Vec<Figure> {
     let figure = |(at, sample): (usize, &Sample)| {
-        let values = |turns: &[Vec<Sample>]| {
-            turns.iter().filter_map(|turn| Some(turn.get(at)?.value)).collect::<Vec<_>>()
+        let ours = all.series_of(Side::Kontiki, |turn| turn[at].value);
+        let theirs = all.series_of(Side::Etcd, |turn| turn[at].value);
+        let median = |series: &Series, limit| {
+            series.spread().map(|rounds| sample.figure(experiment, rounds.median, limit))
         };
-        let ours = values(ours);
-        let theirs = values(theirs);
-        let median =
-            |values: &[f64], limit| sample.figure(experiment, Spread::of(values).median, limit);
-        let own =
-            median(&ours, if let Target::Own(limit) = sample.target { limit } else { Limit::None });
-        if theirs.is_empty() {
-            return Figure { note: "not compared".to_owned(), ..own };
-        }
-        let etcd = median(&theirs, Limit::None).shown();
-        let Target::TimesEtcd(limit) = sample.target else {
-            return Figure { note: format!("etcd {etcd}"), ..own };
+
+        let limit = if let Target::Own(limit) = sample.target { limit } else { Limit::None };
+        let own = median(&ours, limit)?;
+        let Some(etcd) = median(&theirs, Limit::None).map(|etcd| etcd.shown()) else {
+            return Some(Figure { note: "not compared".to_owned(), ..own });
         };
-        let ratios: Vec<_> = ours.iter().zip(&theirs).map(|(ours, theirs)| ours / theirs).collect();
-        let Spread { median, least, most } = Spread::of(&ratios);
+        let (Target::TimesEtcd(limit), Some(ratio)) = (sample.target, ours.times(&theirs)) else {
+            return Some(Figure { note: format!("etcd {etcd}"), ..own });
+        };
         let name = format!("{}: {}, etcd {etcd}", own.name, own.shown());
-        Figure {
-            experiment,
-            name,
-            value: median,
-            unit: "x",
-            limit,
-            note: format!("{least:.2} to {most:.2}"),
-        }
+        Some(Figure { limit, ..Figure::of(experiment, &name, ratio, "x") })
     };
-    ours.first().into_iter().flatten().enumerate().map(figure).collect()
+    let first = all.turns().take(1).flat_map(|(_, samples)| samples);
+    first.enumerate().filter_map(figure).collect()
 }
 
 #[cfg(test)]
@@ -101,13 +95,16 @@ mod tests {
             let own = Target::Own(Limit::AtMost(25.0));
             vec![Sample::new("events", value, "/s", times), Sample::new("growth", value, "MB", own)]
         };
-        let ours = [10.0, 20.0, 90.0].map(turn);
-        let theirs = [5.0, 1.0, 45.0].map(turn);
-        let lines =
-            |theirs: &[_]| figures("x", &ours, theirs).iter().map(Figure::line).collect::<Vec<_>>();
+        let lines = |theirs: &[f64]| {
+            let mut all = Results::default();
+            for (side, values) in [(Side::Kontiki, &[10.0, 20.0, 90.0][..]), (Side::Etcd, theirs)] {
+                (1..).zip(values).for_each(|(round, value)| all.add(side, round, turn(*value)));
+            }
+            figures("x", &all).iter().map(Figure::line).collect::<Vec<_>>()
+        };
         let growth = "growth = 20 MB [at most 25 MB: met]";
         assert_eq!(
-            lines(&theirs),
+            lines(&[5.0, 1.0, 45.0]),
             ["events: 20 /s, etcd 5 /s = 2 x [at least 3 x: MISSED]", growth]
         );
         assert_eq!(lines(&[]), ["events = 20 /s [-: -]", growth]);

@@ -1,6 +1,7 @@
 //! Runs every experiment with tiny settings on real servers, and on etcd if it is installed.
 
 use super::*;
+use crate::etcd::Etcd;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_part_gives_its_figures() {
@@ -16,14 +17,14 @@ async fn every_part_gives_its_figures() {
     };
 
     let directory = tempfile::tempdir().expect("a directory");
-    let run = Run {
-        plan: &plan,
+    let harness = Harness {
         server,
         directory: directory.path().into(),
         etcd: Etcd::find(None),
+        postgres: None,
         say: &|line| println!("{line}"),
     };
-    let (figures, ended) = run.measure().await;
+    let (figures, ended) = run(&plan, &harness).await;
     ended.expect("no part fails");
     let counts = Part::value_variants()
         .iter()

@@ -8,7 +8,7 @@ use kontiki_bench::etcd::{self, Etcd};
 use kontiki_bench::keys::Distribution;
 use kontiki_bench::operation::Operation;
 use kontiki_bench::zookeeper::{self, ZooKeeper};
-use kontiki_bench::{Failure, processes, slow_sync};
+use kontiki_bench::{Failure, Harness, slow_sync};
 
 use super::{Common, Output, baseline, beside_this_program, seconds};
 
@@ -176,16 +176,14 @@ pub(crate) async fn run(asked: &Compare) -> Result<(), Failure> {
     } else {
         asked.chosen.cells()
     };
-    let etcd = Etcd::find(asked.etcd.clone());
-    if etcd.is_none() && cells.iter().any(|cell| cell.way == Way::Etcd) {
+    let harness = Harness { etcd: Etcd::find(asked.etcd.clone()), ..asked.common.harness()? };
+    if harness.etcd.is_none() && cells.iter().any(|cell| cell.way == Way::Etcd) {
         eprintln!("{}", etcd::HOW_TO_INSTALL);
     }
 
     let zookeeper_warm_up = seconds("zookeeper-warm-up", asked.zookeeper_warm_up)?;
     let is_all = asked.chosen.is_all() && slow_sync::delay_ms().is_none();
     let plan = compare::Plan {
-        server: processes::server_binary(asked.common.server.clone())?,
-        etcd,
         baseline: baseline(asked.baseline.as_deref())?,
         zookeeper: asked
             .zookeeper
@@ -193,7 +191,6 @@ pub(crate) async fn run(asked: &Compare) -> Result<(), Failure> {
             .map(|jar| ZooKeeper::find(jar, zookeeper_warm_up))
             .transpose()?,
         out: asked.out.clone().unwrap_or_else(|| beside.join("bench.json")),
-        directory: asked.common.dir.clone().unwrap_or_else(|| beside.clone()),
         cells,
         once,
         rounds: asked.rounds,
@@ -208,12 +205,12 @@ pub(crate) async fn run(asked: &Compare) -> Result<(), Failure> {
         seed: asked.seed,
     };
     for (way, name) in [(Way::Baseline, "baseline"), (Way::Zookeeper, "zookeeper")] {
-        if asked.chosen.way.contains(&way) && !plan.has(way) {
+        if asked.chosen.way.contains(&way) && !plan.has(&harness, way) {
             return Err(Failure::new(format!("--way {name} needs --{name}")));
         }
     }
 
-    let report = compare::run(&plan, &|line| eprintln!("{line}")).await?;
+    let report = compare::run(&plan, &harness).await?;
     match asked.output {
         Output::Table => println!(
             "{}took {} s; JSON in {}",

@@ -16,8 +16,8 @@ use kontiki_bench::etcd::{self, Etcd};
 use kontiki_bench::machine::Machine;
 use kontiki_bench::postgres::Postgres;
 use kontiki_bench::{
-    Failure, everyday, figure, floor, in_process, ledger, page, processes, size, slow_sync, txn,
-    watch,
+    Failure, Harness, everyday, figure, floor, in_process, ledger, page, processes, size,
+    slow_sync, txn, watch,
 };
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -49,49 +49,50 @@ enum Command {
     Compare(Box<compare::Compare>),
     /// Compare the latency of transactions with that of a put, and transfers between accounts with
     /// those on etcd
-    Txn(Txn),
+    Txn {
+        #[command(flatten)]
+        plan: txn::Plan,
+        #[command(flatten)]
+        etcd: WithEtcd,
+        /// Measure only transfers, and compare them with those of this Kontiki program
+        #[arg(long, value_name = "FILE", conflicts_with = "etcd")]
+        baseline: Option<PathBuf>,
+        #[command(flatten)]
+        common: Common,
+    },
     /// Compare one embedded node with RocksDB, SQLite, redb and fjall. About five minutes, 3 GB
     Embedded {
         #[command(flatten)]
         plan: in_process::Plan,
-        /// Where the data goes while the benchmark runs: a real disk
-        /// [default: the build directory of this program]
-        #[arg(long, value_name = "DIR")]
-        dir: Option<PathBuf>,
+        #[command(flatten)]
+        data: Data,
     },
     /// Compare pgbench's transfer on three embedded nodes with PostgreSQL and a synchronous
     /// standby. About four minutes
     Ledger {
         #[command(flatten)]
         plan: ledger::Plan,
-        /// The folder of PostgreSQL's programs [default: the newest in /usr/lib/postgresql]
-        #[arg(long, value_name = "DIR")]
-        postgres: Option<PathBuf>,
-        /// Where the data goes while the benchmark runs: a real disk
-        /// [default: the build directory of this program]
-        #[arg(long, value_name = "DIR")]
-        dir: Option<PathBuf>,
+        #[command(flatten)]
+        postgres: WithPostgres,
+        #[command(flatten)]
+        data: Data,
     },
     /// Compare an application's calls on keys, tables, locks and queues with PostgreSQL's. About
     /// three minutes
     Everyday {
         #[command(flatten)]
         plan: everyday::Plan,
-        /// The folder of PostgreSQL's programs [default: the newest in /usr/lib/postgresql]
-        #[arg(long, value_name = "DIR")]
-        postgres: Option<PathBuf>,
-        /// Where the data goes while the benchmark runs: a real disk
-        /// [default: the build directory of this program]
-        #[arg(long, value_name = "DIR")]
-        dir: Option<PathBuf>,
+        #[command(flatten)]
+        postgres: WithPostgres,
+        #[command(flatten)]
+        data: Data,
     },
     /// Compare the time of a request that is alone with PostgreSQL's. About a minute
     Page {
         #[command(flatten)]
         plan: page::Plan,
-        /// The folder of PostgreSQL's programs [default: the newest in /usr/lib/postgresql]
-        #[arg(long, value_name = "DIR")]
-        postgres: Option<PathBuf>,
+        #[command(flatten)]
+        postgres: WithPostgres,
         #[command(flatten)]
         common: Common,
     },
@@ -100,9 +101,8 @@ enum Command {
     Size {
         #[command(flatten)]
         plan: size::Plan,
-        /// The program etcd [default: the one on the path]
-        #[arg(long, value_name = "PATH")]
-        etcd: Option<PathBuf>,
+        #[command(flatten)]
+        etcd: WithEtcd,
         #[command(flatten)]
         common: Common,
         /// Give the run up after this many seconds
@@ -114,9 +114,8 @@ enum Command {
     Watch {
         #[command(flatten)]
         plan: watch::Plan,
-        /// The program etcd [default: the one on the path]
-        #[arg(long, value_name = "PATH")]
-        etcd: Option<PathBuf>,
+        #[command(flatten)]
+        etcd: WithEtcd,
         #[command(flatten)]
         common: Common,
         /// Give the run up after this many seconds
@@ -126,31 +125,6 @@ enum Command {
     /// Run one process of the floor for `compare`, which shows the minimum cost of a replicated put
     #[command(hide = true)]
     Floor(Floor),
-}
-
-#[derive(Debug, Args)]
-struct Txn {
-    /// How many times each configuration is measured
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=100))]
-    rounds: u64,
-    /// Partitions that the accounts are spread over
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(2..=256))]
-    partitions: u32,
-    /// How many of the accounts take part in transfers; with fewer, more transfers conflict
-    #[arg(
-        long,
-        default_value_t = txn::ACCOUNTS,
-        value_parser = clap::value_parser!(u64).range(2..=txn::ACCOUNTS)
-    )]
-    accounts: u64,
-    /// The program etcd [default: the one on the path]
-    #[arg(long, value_name = "PATH")]
-    etcd: Option<PathBuf>,
-    /// Measure only transfers, and compare them with those of this Kontiki program
-    #[arg(long, value_name = "FILE", conflicts_with = "etcd")]
-    baseline: Option<PathBuf>,
-    #[command(flatten)]
-    common: Common,
 }
 
 #[derive(Debug, Args)]
@@ -169,16 +143,69 @@ struct Floor {
     value_bytes: usize,
 }
 
-/// Options of every benchmark.
+#[derive(Debug, Args)]
+struct Data {
+    /// Where the data goes while the benchmark runs: a real disk
+    /// [default: the build directory of this program]
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+}
+
+impl Data {
+    /// Returns the harness of a benchmark whose nodes all run in this process.
+    fn harness(&self) -> Result<Harness<'static>, Failure> {
+        let beside = beside_this_program()?;
+        Ok(Harness {
+            directory: self.dir.clone().unwrap_or_else(|| beside.clone()),
+            server: beside.join("kontiki"),
+            etcd: None,
+            postgres: None,
+            say: &|line| eprintln!("{line}"),
+        })
+    }
+}
+
+/// Options of every benchmark that starts servers.
 #[derive(Debug, Args)]
 struct Common {
     /// The server binary [default: `kontiki` beside this program]
     #[arg(long, value_name = "FILE")]
     server: Option<PathBuf>,
-    /// Where the data goes while the benchmark runs: a real disk
-    /// [default: the build directory of this program]
+    #[command(flatten)]
+    data: Data,
+}
+
+impl Common {
+    fn harness(&self) -> Result<Harness<'static>, Failure> {
+        let server = processes::server_binary(self.server.clone())?;
+        Ok(Harness { server, ..self.data.harness()? })
+    }
+}
+
+#[derive(Debug, Args)]
+struct WithEtcd {
+    /// The program etcd [default: the one on the path]
+    #[arg(long, value_name = "PATH")]
+    etcd: Option<PathBuf>,
+}
+
+impl WithEtcd {
+    fn added_to(&self, harness: Harness<'static>) -> Harness<'static> {
+        Harness { etcd: Etcd::find(self.etcd.clone()), ..harness }
+    }
+}
+
+#[derive(Debug, Args)]
+struct WithPostgres {
+    /// The folder of PostgreSQL's programs [default: the newest in /usr/lib/postgresql]
     #[arg(long, value_name = "DIR")]
-    dir: Option<PathBuf>,
+    postgres: Option<PathBuf>,
+}
+
+impl WithPostgres {
+    fn added_to(&self, harness: Harness<'static>) -> Result<Harness<'static>, Failure> {
+        Ok(Harness { postgres: Postgres::find(self.postgres.clone())?, ..harness })
+    }
 }
 
 /// What is printed.
@@ -207,33 +234,20 @@ fn main() -> ExitCode {
     };
 
     let result = runtime.block_on(async {
-        match &command {
-            Command::Compare(asked) => bounded(asked.give_up_after, compare::run(asked)).await,
+        let give_up_after = match &command {
             Command::Floor(Floor { listen, followers, file, .. }) if followers.is_empty() => {
-                floor::follow(listen, file)
+                return floor::follow(listen, file);
             }
-            Command::Floor(leader) => {
-                floor::lead(&leader.listen, &leader.followers, &leader.file, leader.value_bytes)
-                    .await
+            Command::Floor(Floor { listen, followers, file, value_bytes }) => {
+                return floor::lead(listen, followers, file, *value_bytes).await;
             }
-            Command::Txn(asked) => bounded(3600, run_txn(asked)).await,
-            Command::Embedded { plan, dir } => bounded(3600, run_embedded(plan, dir.clone())).await,
-            Command::Ledger { plan, postgres, dir } => {
-                bounded(3600, run_ledger(plan, postgres.clone(), dir.clone())).await
+            Command::Compare(asked) => asked.give_up_after,
+            Command::Size { give_up_after, .. } | Command::Watch { give_up_after, .. } => {
+                *give_up_after
             }
-            Command::Everyday { plan, postgres, dir } => {
-                bounded(3600, run_everyday(plan, postgres.clone(), dir.clone())).await
-            }
-            Command::Page { plan, postgres, common } => {
-                bounded(3600, run_page(plan, postgres.clone(), common)).await
-            }
-            Command::Size { plan, etcd, common, give_up_after } => {
-                bounded(*give_up_after, run_size(plan, etcd.clone(), common)).await
-            }
-            Command::Watch { plan, etcd, common, give_up_after } => {
-                bounded(*give_up_after, run_watch(plan, etcd.clone(), common)).await
-            }
-        }
+            _ => 3600,
+        };
+        bounded(give_up_after, measure(&command)).await
     });
 
     // If the run was interrupted, an embedded node may still be running and must not delay the
@@ -278,116 +292,50 @@ fn baseline(given: Option<&Path>) -> Result<Option<PathBuf>, Failure> {
     given.map(find).transpose()
 }
 
-async fn run_txn(asked: &Txn) -> Result<(), Failure> {
-    let plan = txn::Plan {
-        server: processes::server_binary(asked.common.server.clone())?,
-        directory: asked.common.dir.clone().map_or_else(beside_this_program, Ok)?,
-        etcd: Etcd::find(asked.etcd.clone()),
-        baseline: baseline(asked.baseline.as_deref())?,
-        accounts: asked.accounts,
-        rounds: asked.rounds,
-        partitions: asked.partitions,
+async fn measure(command: &Command) -> Result<(), Failure> {
+    let figures = match command {
+        Command::Compare(asked) => return compare::run(asked).await,
+        Command::Txn { plan, etcd, baseline: other, common } => {
+            let harness = Harness { say: &|line| println!("{line}"), ..common.harness()? };
+            let other = baseline(other.as_deref())?;
+            return txn::run(plan, other.as_deref(), &etcd.added_to(harness)).await;
+        }
+        Command::Embedded { plan, data } => {
+            in_process::run(plan, &described(data.harness()?)?).await?
+        }
+        Command::Ledger { plan, postgres, data } => {
+            ledger::run(plan, &described(postgres.added_to(data.harness()?)?)?).await?
+        }
+        Command::Everyday { plan, postgres, data } => {
+            everyday::run(plan, &described(postgres.added_to(data.harness()?)?)?).await?
+        }
+        Command::Page { plan, postgres, common } => {
+            page::run(plan, &described(postgres.added_to(common.harness()?)?)?).await?
+        }
+        Command::Size { plan, etcd, common, .. } => {
+            let harness = described(etcd.added_to(common.harness()?))?;
+            match &harness.etcd {
+                Some(etcd) => harness.say(&format!("etcd {}", etcd.version)),
+                None => harness.say(etcd::HOW_TO_INSTALL),
+            }
+            size::run(plan, &harness).await?
+        }
+        Command::Watch { plan, etcd, common, .. } => {
+            let harness = described(etcd.added_to(common.harness()?))?;
+            let (figures, ended) = watch::run(plan, &harness).await;
+            println!("{}", figure::table(&figures));
+            return ended;
+        }
+        Command::Floor(_) => unreachable!("the floor measures nothing"),
     };
-    txn::run(&plan, &|line| println!("{line}")).await
-}
-
-async fn run_embedded(plan: &in_process::Plan, directory: Option<PathBuf>) -> Result<(), Failure> {
-    let directory = directory.map_or_else(beside_this_program, Ok)?;
-    eprint!("{}", Machine::look(&directory, &beside_this_program()?)?.text());
-    println!(
-        "{}",
-        figure::table(&in_process::run(plan, &directory, &|line| eprintln!("{line}")).await?)
-    );
-    Ok(())
-}
-
-async fn run_ledger(
-    plan: &ledger::Plan,
-    programs: Option<PathBuf>,
-    directory: Option<PathBuf>,
-) -> Result<(), Failure> {
-    let directory = directory.map_or_else(beside_this_program, Ok)?;
-    let postgres = Postgres::find(programs)?;
-    eprint!("{}", Machine::look(&directory, &beside_this_program()?)?.text());
-
-    let figures =
-        ledger::run(plan, postgres.as_ref(), &directory, &|line| eprintln!("{line}")).await?;
     println!("{}", figure::table(&figures));
     Ok(())
 }
 
-async fn run_everyday(
-    plan: &everyday::Plan,
-    programs: Option<PathBuf>,
-    directory: Option<PathBuf>,
-) -> Result<(), Failure> {
-    let directory = directory.map_or_else(beside_this_program, Ok)?;
-    let postgres = Postgres::find(programs)?;
-    eprint!("{}", Machine::look(&directory, &beside_this_program()?)?.text());
-
-    let figures =
-        everyday::run(plan, postgres.as_ref(), &directory, &|line| eprintln!("{line}")).await?;
-    println!("{}", figure::table(&figures));
-    Ok(())
-}
-
-async fn run_page(
-    plan: &page::Plan,
-    programs: Option<PathBuf>,
-    common: &Common,
-) -> Result<(), Failure> {
-    let server = processes::server_binary(common.server.clone())?;
-    let directory = common.dir.clone().map_or_else(beside_this_program, Ok)?;
-    let postgres = Postgres::find(programs)?;
-    eprint!("{}", Machine::look(&directory, &server)?.text());
-
-    let say = |line: &str| eprintln!("{line}");
-    let figures = page::run(plan, postgres.as_ref(), &server, &directory, &say).await?;
-    println!("{}", figure::table(&figures));
-    Ok(())
-}
-
-async fn run_size(
-    plan: &size::Plan,
-    etcd: Option<PathBuf>,
-    common: &Common,
-) -> Result<(), Failure> {
-    let server = processes::server_binary(common.server.clone())?;
-    let directory = common.dir.clone().map_or_else(beside_this_program, Ok)?;
-    eprint!("{}", Machine::look(&directory, &server)?.text());
-    let etcd = Etcd::find(etcd);
-    eprintln!(
-        "{}",
-        etcd.as_ref().map_or_else(
-            || etcd::HOW_TO_INSTALL.to_owned(),
-            |etcd| format!("etcd {}", etcd.version)
-        )
-    );
-    let figures = size::Run { plan, server, directory, etcd, say: &|line| eprintln!("{line}") }
-        .measure()
-        .await?;
-    println!("{}", figure::table(&figures));
-    Ok(())
-}
-
-async fn run_watch(
-    plan: &watch::Plan,
-    etcd: Option<PathBuf>,
-    common: &Common,
-) -> Result<(), Failure> {
-    let server = processes::server_binary(common.server.clone())?;
-    let directory = common.dir.clone().map_or_else(beside_this_program, Ok)?;
-    eprint!("{}", Machine::look(&directory, &server)?.text());
-    let run = watch::Run {
-        plan,
-        server,
-        directory,
-        etcd: Etcd::find(etcd),
-        say: &|line| eprintln!("{line}"),
-    };
-    let (figures, ended) = run.measure().await;
-    println!("{}", figure::table(&figures));
-    ended
+/// Describes the machine that a benchmark is about to run on.
+fn described(harness: Harness<'_>) -> Result<Harness<'_>, Failure> {
+    eprint!("{}", Machine::look(&harness.directory, &harness.server)?.text());
+    Ok(harness)
 }
 
 fn beside_this_program() -> Result<PathBuf, Failure> {
