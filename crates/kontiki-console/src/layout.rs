@@ -91,7 +91,7 @@ pub(crate) fn frame(
                     p.reading {
                         "Read at " time { (read_at) } " UTC"
                         @if let Some(pause) = reading.pause {
-                            span { ", and again about every " (pause.as_secs()) " s" }
+                            span { ", and every " (pause.as_secs()) " s" }
                         }
                     }
                     div.outdated role="alert" {

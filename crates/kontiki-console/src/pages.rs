@@ -90,7 +90,7 @@ pub(crate) async fn respond(client: &Client, shows_keys: bool, query: &str) -> R
     let (answer, pause) = join(answer, pause(client, &query, section)).await;
 
     // The past does not change.
-    let if_live = Some(pause).filter(|_| query.at.is_none());
+    let if_live = query.at.is_none().then_some(pause);
     match answer {
         Ok(PageContent::Page(content)) => framed(StatusCode::OK, if_live, content),
         Ok(PageContent::Missing(content)) => framed(StatusCode::NOT_FOUND, if_live, content),

@@ -47,8 +47,9 @@ pub(super) struct Browser {
 fn program() -> Option<PathBuf> {
     env::var_os("CHROMIUM").map(PathBuf::from).or_else(|| {
         let path = env::var_os("PATH")?;
-        let candidates = env::split_paths(&path).flat_map(|dir| NAMES.map(|name| dir.join(name)));
-        candidates.into_iter().find(|candidate| candidate.is_file())
+        let mut candidates =
+            env::split_paths(&path).flat_map(|dir| NAMES.map(|name| dir.join(name)));
+        candidates.find(|candidate| candidate.is_file())
     })
 }
 

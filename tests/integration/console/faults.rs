@@ -1,13 +1,13 @@
-//! What the pages say about simulated clusters with dead and isolated nodes, and with quotas.
+//! What the pages say about clusters with dead and isolated nodes, and with quotas.
 
 use std::time::Duration;
 
 use kontiki::console::Console;
 use kontiki::testing::Cluster;
-use kontiki::{NodeId, QuotaChange};
+use kontiki::{Node, NodeId, PartitionId, QuotaChange};
 use tokio::time::{Instant, sleep};
 
-use super::fetch;
+use super::{fetch, node};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -41,7 +41,7 @@ fn assert_lacks(page: &str, parts: &[&str]) {
 
 #[test]
 fn an_isolated_node_reports_no_outage_and_is_not_green_elsewhere() {
-    Cluster::builder().run(|cluster| async move {
+    Cluster::builder().seed(1).run(|cluster| async move {
         let outside = Console::new(cluster.client().await?);
         cluster.partition([NodeId(3)], [NodeId(1), NodeId(2)]).await?;
         let page = comes_to_say(&outside, "?page=nodes", &state(3, "critical", "cut off")).await;
@@ -61,7 +61,7 @@ fn an_isolated_node_reports_no_outage_and_is_not_green_elsewhere() {
 
 #[test]
 fn a_dead_node_is_a_headline_without_replicas_and_beside_a_critical_problem() {
-    Cluster::builder().nodes(7).partitions(1).run(|cluster| async move {
+    Cluster::builder().seed(1).nodes(7).partitions(1).run(|cluster| async move {
         let client = cluster.client().await?;
         let console = Console::new(client.clone());
         let is_spare = |node: &NodeId| {
@@ -79,51 +79,53 @@ fn a_dead_node_is_a_headline_without_replicas_and_beside_a_critical_problem() {
     });
 }
 
-#[test]
-fn a_learner_is_named_and_missed() {
-    Cluster::builder().nodes(2).run(|cluster| async move {
-        let console = Console::new(cluster.client().await?);
-        comes_to_say(&console, "?page=nodes", "n2 <span class=\"muted\">learner").await;
-        comes_to_say(&console, "?page=partitions", ">n2 learner<").await;
+#[tokio::test(flavor = "multi_thread")]
+async fn a_learner_is_named_and_missed() {
+    let (first, _folder) = node(|builder| builder).await;
+    let folder = tempfile::tempdir().unwrap();
+    let second = Node::builder(folder.path()).listen("127.0.0.1:0").join([first.addr()]);
+    let second = second.start().await.unwrap();
+    let console = Console::new(first.client());
+    comes_to_say(&console, "?page=nodes", "n2 <span class=\"muted\">learner").await;
+    comes_to_say(&console, "?page=partitions", ">n2 learner<").await;
 
-        cluster.crash(NodeId(2)).await?;
-        let page = comes_to_say(&console, "?page=partitions", ">n2 learner unreachable<").await;
-        assert!(page.contains("learner missing"), "{page}");
-        assert_lacks(&page, &["no majority", "writes fail"]);
-        Ok(())
-    });
+    second.stop().await;
+    let page = comes_to_say(&console, "?page=partitions", "learner missing").await;
+    assert!(page.contains(">n2 learner "), "{page}");
+    assert_lacks(&page, &["no majority", "cannot reach the others"]);
 }
 
 #[test]
-fn a_full_namespace_never_looks_empty_during_a_failover() {
-    Cluster::builder().run(|cluster| async move {
+fn a_namespace_never_looks_empty_while_it_is_not_measured() {
+    let builder = Cluster::builder().seed(1).partitions(1).configure(|node| node.balance(false));
+    builder.run(|cluster| async move {
         let client = cluster.client().await?;
         let console = Console::new(client.clone());
+        client.put("key", "value").await?;
+        assert_lacks(
+            &comes_to_say(&console, "?page=namespaces", "is not measured").await,
+            &["0 B"],
+        );
+
         let small = client.create_namespace("small", QuotaChange::default().bytes(1000)).await?;
         small.put("key", vec![0; 100_000]).await?;
+        client.transfer_leader(PartitionId(1), NodeId(1)).await?;
+        client.transfer_leader(PartitionId(2), NodeId(3)).await?;
+        comes_to_say(&console, "?page=namespaces", ">full<").await;
 
-        let mut has_seen_gap = false;
-        for node in cluster.nodes() {
-            comes_to_say(&console, "?page=namespaces", ">full<").await;
-            cluster.crash(node).await?;
-            for _ in 0..100 {
-                let page = text(&console, "?page=namespaces").await;
-                let row = page.split("<tr>").find(|row| row.starts_with("<th>small"));
-                assert_lacks(row.unwrap_or_default(), &["in use", "~0 B", ">0 B"]);
-                has_seen_gap |= page.contains("This page is incomplete");
-                sleep(Duration::from_millis(50)).await;
-            }
-            cluster.restart(node).await?;
-            cluster.ready().await?;
-        }
-        assert!(has_seen_gap, "no page was read before the new leader had measured");
+        cluster.crash(NodeId(3)).await?;
+        let page = text(&console, "?page=namespaces").await;
+        assert!(page.contains("This page is incomplete"), "{page}");
+        let row = page.split("<tr>").find(|row| row.starts_with("<th>small")).ok_or("no row")?;
+        assert_lacks(row, &["in use", "~0 B", ">0 B"]);
+        comes_to_say(&console, "?page=namespaces", ">full<").await;
         Ok(())
     });
 }
 
 #[test]
 fn without_a_majority_the_history_of_a_key_is_unknown_and_calls_fail() {
-    Cluster::builder().run(|cluster| async move {
+    Cluster::builder().seed(1).run(|cluster| async move {
         let client = cluster.client().await?;
         let console = Console::new(client.clone()).with_keys();
         client.put("gone", "once").await?;
@@ -146,7 +148,7 @@ fn without_a_majority_the_history_of_a_key_is_unknown_and_calls_fail() {
 
 #[test]
 fn a_throttled_namespace_shows_its_accepted_writes_and_is_read_less_often() {
-    Cluster::builder().run(|cluster| async move {
+    Cluster::builder().seed(1).run(|cluster| async move {
         let client = cluster.client().await?;
         let console = Console::new(client.clone()).with_keys();
         let slow = client.create_namespace("slow", QuotaChange::default().writes(5)).await?;

@@ -15,6 +15,7 @@ use tokio::net::TcpListener;
 
 use super::browser::Browser;
 use super::node;
+use crate::etcd::wire::Etcd;
 
 /// Finds whatever reaches beyond the screen, unless it is in a box that says so.
 const CUT_OFF: &str = "[...document.querySelectorAll('body *')]
@@ -45,9 +46,10 @@ async fn a_page_with_a_fragment_follows_and_keeps_the_focus_and_the_scroll_posit
     let focus = "window.link = document.querySelector('svg a');
         link.focus();
         p3.scrollIntoView();
+        window.rowTop = p3.getBoundingClientRect().top;
         p3.closest('.scroll').scrollLeft = 40";
     let view = "[document.activeElement === window.link, scrollY > 0,
-        Math.abs(p3.getBoundingClientRect().top) < 2, p3.closest('.scroll').scrollLeft]";
+        Math.abs(p3.getBoundingClientRect().top - rowTop) < 2, p3.closest('.scroll').scrollLeft]";
     browser.run(focus).await;
     assert_eq!(browser.run(view).await, json!([true, true, true, 40]));
     let read_at = browser.run("document.querySelector('time').textContent").await;
@@ -96,23 +98,22 @@ async fn an_open_page_of_a_closed_cluster_shows_only_what_its_user_may_see_now()
     browser.comes_to_say("<img src=x> coffee").await;
     root.revoke("clerk", [Right::Read.on_prefix("shop/")]).await.unwrap();
     let text = browser.comes_to_say("You may not see this page").await;
-    assert!(!text.contains("coffee") && !text.contains("again about every"), "{text}");
+    assert!(!text.contains("coffee") && !text.contains("and every"), "{text}");
     browser.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_etcd_namespace_shows_its_keys_at_revisions_and_no_times() {
     let Some(mut browser) = Browser::start().await else { return };
-    let (node, _folder) = node(|builder| builder).await;
-    let etcd = node.client().pin_namespace("etcd").await.unwrap();
-    etcd.put("/registry/pod", "pending").await.unwrap();
-    let revision = etcd.snapshot_version().await.unwrap();
-    etcd.put("/registry/pod", "running").await.unwrap();
+    let (node, _folder) = node(|builder| builder.etcd("127.0.0.1:0")).await;
+    let etcd = Etcd::new(node.etcd_addr().unwrap());
+    let revision = etcd.put("/registry/pod", "pending").await;
+    etcd.put("/registry/pod", "running").await;
     let url = serve(node.client()).await;
 
     browser.open(&format!("{url}?page=value&namespace=etcd&key=/registry/pod")).await;
     assert!(!browser.comes_to_say("running").await.contains("1970"));
-    etcd.delete("/registry/pod").await.unwrap();
+    etcd.ok("KV.DeleteRange", json!({ "key": "/registry/pod" })).await;
     browser.comes_to_say("It was deleted by version").await;
 
     let submit =

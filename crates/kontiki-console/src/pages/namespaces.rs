@@ -17,25 +17,31 @@ pub(super) async fn page(client: &Client, shows_keys: bool) -> Result<Html, Erro
         }
         list => (list?, true),
     };
-    let usage_of = |namespace: &Namespace| {
-        is_measured.then(|| list.usages.get(&namespace.id).copied().unwrap_or_default())
-    };
+    // The nodes measure nothing until they have to tell namespaces apart, or to enforce a quota.
     let is_unverified = list.usages.values().any(|usage| usage.is_size_unverified);
-    // The nodes count no calls until they have to tell namespaces apart, or to enforce a quota.
-    let counts_calls = list.usages.values().any(|usage| usage.reads > 0 || usage.writes > 0)
+    let is_tracked = !is_unverified
+        || list.usages.values().any(|usage| usage.bytes > 0)
         || list.namespaces.iter().any(|namespace| {
             namespace.id != NamespaceId::DEFAULT || namespace.quotas != Quotas::default()
         });
 
     let rows = html! {
         @for namespace in &list.namespaces {
-            (row(namespace, usage_of(namespace), counts_calls, shows_keys))
+            @let usage = list.usages.get(&namespace.id).copied().unwrap_or_default();
+            (row(namespace, (is_measured && is_tracked).then_some(usage), shows_keys))
         }
     };
     Ok(html! {
         h1 { "Namespaces" }
         @if !is_measured {
             (layout::incomplete("A node has not reported the usage in time."))
+        } @else if !is_tracked {
+            (layout::notice(
+                Tone::Note,
+                "The usage is not measured",
+                "That begins with the first quota or a second namespace. The overview shows the \
+                 size of all data.",
+            ))
         } @else if is_unverified {
             (layout::incomplete(
                 "A leader has not answered, or is still measuring. A size with ~ may lack whole \
@@ -54,9 +60,6 @@ pub(super) async fn page(client: &Client, shows_keys: bool) -> Result<Html, Erro
             ],
             rows,
         ))
-        @if !counts_calls {
-            p.muted { "Calls are counted once the cluster has a quota or a second namespace." }
-        }
     })
 }
 
@@ -99,7 +102,7 @@ fn state(namespace: &Namespace, usage: Option<Usage>) -> Html {
     }
 }
 
-fn row(namespace: &Namespace, usage: Option<Usage>, counts_calls: bool, shows_keys: bool) -> Html {
+fn row(namespace: &Namespace, usage: Option<Usage>, shows_keys: bool) -> Html {
     let quotas = namespace.quotas;
     let size = |bytes: fn(Usage) -> u64| {
         let usage = usage?;
@@ -109,7 +112,6 @@ fn row(namespace: &Namespace, usage: Option<Usage>, counts_calls: bool, shows_ke
             (false, bytes) => Some(text::size(bytes)),
         }
     };
-    let counted = usage.filter(|_| counts_calls);
     html! {
         tr {
             th {
@@ -134,8 +136,8 @@ fn row(namespace: &Namespace, usage: Option<Usage>, counts_calls: bool, shows_ke
                     span.muted { " with history" }
                 }
             }
-            td.number { (rate(counted.map(|one| (one.reads, one.refused_reads)), quotas.reads)) }
-            td.number { (rate(counted.map(|one| (one.writes, one.refused_writes)), quotas.writes)) }
+            td.number { (rate(usage.map(|one| (one.reads, one.refused_reads)), quotas.reads)) }
+            td.number { (rate(usage.map(|one| (one.writes, one.refused_writes)), quotas.writes)) }
             td.number { (quotas.weight) }
         }
     }
