@@ -104,7 +104,7 @@ pub(super) async fn one(client: &Client, query: &Query) -> Result<PageContent, E
 
     let link =
         |tab: &Tab| query.link("queue").with("key", &query.key).with("state", tab.name.as_bytes());
-    let headings = ["Job", "Order key", "Status", tab.time, ">Failures", "Body, and last error"];
+    let headings = ["Job", "Status", "Order key", tab.time, ">Failures", "Body, and last error"];
     Ok(PageContent::Page(html! {
         (heading)
         (progress.notices())
@@ -176,8 +176,8 @@ fn row(query: &Query, listed: &ListedJob, reason: Html) -> Html {
                     code { (job.number) }
                 }
             }
-            td { (layout::key(&job.order_key)) }
             td { (reason) }
+            td { (layout::key(&job.order_key)) }
             td.muted { (text::time(clock::ms_of(listed.at))) }
             td.number { (job.failures) }
             td.wide {
