@@ -9,7 +9,8 @@ use std::time::Duration;
 use futures::TryStreamExt as _;
 use futures::future::BoxFuture;
 use kontiki::access::Right;
-use kontiki_client::{Dial, Io, TcpDial};
+use kontiki_client::request::OpenSession;
+use kontiki_client::{Dial, EndpointExt as _, Io, TcpDial};
 use kontiki_server::env::Env;
 use kontiki_server::{LogOptions, Node};
 use kontiki_tests::ports::free_addr;
@@ -198,7 +199,7 @@ async fn below_the_floor_two_nodes_wait_unmarked_until_the_dead_third_is_removed
         let route = nodes[0].held_map().partitions[1].route();
         let refused = nodes[0]
             .endpoint()
-            .open_session(route, DEADLINE)
+            .send(OpenSession { route }, DEADLINE)
             .await
             .expect_err("an older client is refused too");
         assert!(refused.to_string().contains("start or remove"), "{refused}");

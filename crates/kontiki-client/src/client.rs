@@ -51,6 +51,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::join_all;
 use kontiki_types::access::OnBehalf;
 use kontiki_types::{
     CallError, ClusterId, Error, ErrorKind, NamespaceId, NodeId, PartitionId, PartitionMap, Token,
@@ -64,6 +65,7 @@ use self::public_error::public;
 use crate::dial::{Dial, rotated, secured};
 use crate::endpoint::Endpoint;
 use crate::endpoint::interceptor::Interceptor;
+use crate::endpoint::request::TypedRequest;
 use crate::options::ClientOptions;
 use crate::remote::{KnownCluster, Remote, Unusable};
 use crate::router::peers::{Connect, Peers};
@@ -303,6 +305,12 @@ impl Client {
         }
     }
 
+    /// Sends a request to its destination.
+    #[doc(hidden)]
+    pub async fn send<R: TypedRequest>(&self, request: R) -> Result<R::Reply, CallError> {
+        self.router().ask(request, self.call()).await
+    }
+
     /// Returns a clone that waits at most `attempt_max` per attempt for an unresponsive node. Nodes
     /// use it for polling.
     #[doc(hidden)]
@@ -318,6 +326,31 @@ impl Client {
     fn call(&self) -> Call {
         self.note_outside_call();
         Call::new(self.timeout).with_attempts_of(self.attempt_max).on_behalf(self.on_behalf.clone())
+    }
+
+    /// Sends a request to its destination, as a call of its own.
+    async fn ask<R: TypedRequest>(&self, request: R) -> Result<R::Reply, Error> {
+        self.router().ask(request, self.call()).await.map_err(|error| self.failed(error))
+    }
+
+    /// Sends a request to one node, as a call of its own.
+    async fn ask_node<R: TypedRequest>(
+        &self,
+        node: NodeId,
+        request: R,
+    ) -> Result<R::Reply, CallError> {
+        self.router().ask_node(node, request, &self.call()).await
+    }
+
+    /// Sends a request to all members of a map concurrently.
+    async fn ask_members<R: TypedRequest + Clone>(
+        &self,
+        map: &PartitionMap,
+        request: R,
+    ) -> Vec<(NodeId, Result<R::Reply, Error>)> {
+        let asked: Vec<_> = members(map).map(|node| self.ask_node(node, request.clone())).collect();
+        let answers = join_all(asked).await.into_iter();
+        members(map).zip(answers.map(|answer| answer.map_err(|error| self.failed(error)))).collect()
     }
 
     fn observe(&self, partition: PartitionId, version: Version) {
@@ -366,6 +399,10 @@ impl Client {
         let token = self.token_of(partition, version);
         Seen { value, token, age_ms }
     }
+}
+
+fn members(map: &PartitionMap) -> impl Iterator<Item = NodeId> {
+    map.nodes.iter().filter(|node| node.state.is_member()).map(|node| node.id)
 }
 
 fn remotes(

@@ -99,10 +99,12 @@ pub use endpoint::delivery::Delivery;
 #[doc(hidden)]
 pub use endpoint::interceptor::Interceptor;
 #[doc(hidden)]
-pub use endpoint::request::{NodeRequest, NodeResponse};
+pub use endpoint::request;
 pub use endpoint::status::{NodeStatus, PartitionStatus};
 #[doc(hidden)]
-pub use endpoint::{Answer, Answers, Contact, Endpoint};
+pub use endpoint::terms::{Destination, Terms};
+#[doc(hidden)]
+pub use endpoint::{Answer, Answers, Contact, EmbeddedNode, Endpoint, EndpointExt, Variant};
 pub use kontiki_observe::{Explanation, Propagator, TRACE_TARGET, explained, set_propagator};
 pub use kontiki_tls::{Certificates, Credentials, Io, Issued, Pem, Secret, UserToken};
 pub use kontiki_types::check::{CheckedSpan, Finding};

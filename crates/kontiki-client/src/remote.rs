@@ -9,17 +9,10 @@
 
 mod breaker;
 mod calls;
-mod check;
-mod cluster_change;
-mod health;
 mod large_reads;
-mod lease;
-mod logins;
-mod membership;
-mod namespace;
 mod observe;
-mod partitioning;
 mod pipeline;
+mod requests;
 mod silence;
 mod unusable;
 mod watch;
@@ -34,10 +27,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper_util::rt::TokioIo;
-use kontiki_proto::v1::access_client::AccessClient;
-use kontiki_proto::v1::cluster_client::ClusterClient;
 use kontiki_proto::v1::kv_client::KvClient;
-use kontiki_proto::v1::partitioning_client::PartitioningClient;
 use kontiki_proto::v1::pinned_client::PinnedClient;
 use kontiki_proto::v1::stream_answer::Response as Answered;
 use kontiki_proto::v1::stream_call::Request as Question;
@@ -67,7 +57,6 @@ use crate::dial::home::Home;
 use crate::dial::http2::Http2;
 use crate::dial::monitor::{KeepAlive, Monitored};
 use crate::dial::{Dial, secured};
-use crate::endpoint::cluster_change::{ClusterChange, Joined};
 use crate::endpoint::{Contact, Endpoint};
 use crate::options::ClientOptions;
 use crate::places::{Place, Places};
@@ -134,10 +123,7 @@ struct Node {
     /// The final destination of the calls, if the node at `addr` is only a proxy.
     behind: Option<NodeId>,
     kv: KvClient<Channel>,
-    cluster: ClusterClient<Channel>,
-    access: AccessClient<Channel>,
-    partitioning: PartitioningClient<Channel>,
-    /// Used to create clients for the rarely called services.
+    /// Carries the calls of the other services.
     channel: Channel,
     pipeline: Pipeline,
     /// Large requests have a stream of their own, so that they do not delay the small ones.
@@ -200,11 +186,7 @@ impl Node {
             kv: KvClient::new(channel.clone())
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(MESSAGE_BYTES_MAX),
-            cluster: ClusterClient::new(channel.clone())
-                .max_decoding_message_size(MESSAGE_BYTES_MAX),
-            access: AccessClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX),
-            partitioning: PartitioningClient::new(channel.clone())
-                .max_decoding_message_size(MESSAGE_BYTES_MAX),
+
             channel,
             pipeline: Pipeline::default(),
             bulk_pipeline: Pipeline::default(),
@@ -351,32 +333,6 @@ impl Remote {
             request.metadata_mut().insert(CLUSTER_METADATA, cluster);
         }
         request
-    }
-
-    /// Like [`crate::Endpoint::change_cluster`], but the node forwards the request to the
-    /// responsible leader.
-    pub async fn change_cluster_anywhere(
-        &self,
-        change: ClusterChange,
-        timeout: Duration,
-    ) -> Result<Option<Joined>, CallError> {
-        self.clone().change(change, false, timeout).await
-    }
-
-    async fn change(
-        self,
-        change: ClusterChange,
-        local_only: bool,
-        timeout: Duration,
-    ) -> Result<Option<Joined>, CallError> {
-        let call = cluster_change::send(
-            self.clone(),
-            self.node.cluster.clone(),
-            change,
-            local_only,
-            timeout,
-        );
-        self.call(timeout, false, call).await?.map(Joined::try_from).transpose()
     }
 
     /// Sends one request, either over the stream that all calls share or as a separate gRPC call.
@@ -586,6 +542,11 @@ impl Remote {
         }
         format!("{addr} did not answer within {timeout:?}")
     }
+}
+
+/// Returns the error for a response of the wrong type.
+fn wrong_response_type(applies: bool) -> CallError {
+    error::from_status(&Status::internal("the response type does not match the request"), applies)
 }
 
 /// Shortens a timeout that would run past `until`.

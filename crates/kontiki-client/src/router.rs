@@ -11,7 +11,6 @@
 //! The router works with internal keys and `CallError`s. The client converts both for the
 //! application.
 
-mod access;
 mod burst;
 mod call;
 mod check;
@@ -21,14 +20,11 @@ mod elections;
 mod gateway;
 mod lease;
 mod level;
-mod logins;
+mod locate;
 mod map_cache;
-mod membership;
-mod namespace;
 mod nearest;
 mod new_watches;
 mod observe;
-mod partitioning;
 pub(crate) mod peers;
 mod pinned;
 mod read;
@@ -36,6 +32,7 @@ mod readers;
 mod recent;
 mod refresh;
 mod replaced;
+mod request;
 pub(crate) mod retry;
 mod session;
 mod stream;
@@ -81,7 +78,7 @@ use self::retry::{Action, Pace, decide, may_be_applied};
 use self::session::Sessions;
 use self::turns::BusyKeys;
 use crate::dial::activity::unless_stalled;
-use crate::endpoint::{Answer, Endpoint};
+use crate::endpoint::{Answer, Endpoint, EndpointExt as _};
 use crate::options::ClientOptions;
 use crate::places::Places;
 

@@ -6,9 +6,10 @@
 
 use std::marker::PhantomData;
 
-use prost::Message;
+pub use prost::Message;
+use prost::bytes::{Buf as _, BufMut as _, Bytes};
 use tonic::Status;
-use tonic::codec::{BufferSettings, EncodeBuf};
+use tonic::codec::{BufferSettings, DecodeBuf, EncodeBuf};
 use tonic_prost::ProstDecoder;
 
 /// The initial buffer size of a call. It fits a typical put or response, and is the largest size
@@ -67,6 +68,53 @@ impl<T: Message> tonic::codec::Encoder for Encoder<T> {
         message
             .encode(buffer)
             .map_err(|error| Status::internal(format!("a message could not be written: {error}")))
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        buffers()
+    }
+}
+
+/// The codec of messages that the caller encodes and decodes itself. All methods that use it share
+/// one copy of tonic's code.
+#[derive(Clone, Copy, Debug)]
+pub struct Encoded;
+
+impl tonic::codec::Codec for Encoded {
+    type Encode = Bytes;
+    type Decode = Bytes;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        Self
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self
+    }
+}
+
+impl tonic::codec::Encoder for Encoded {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn encode(&mut self, message: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buffer.put_slice(&message);
+        Ok(())
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        buffers()
+    }
+}
+
+impl tonic::codec::Decoder for Encoded {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
     }
 
     fn buffer_settings(&self) -> BufferSettings {

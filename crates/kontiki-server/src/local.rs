@@ -13,18 +13,19 @@
 //! [`Endpoint`]: kontiki_client::Endpoint
 
 mod access;
-mod check;
+
 mod endpoint;
 mod expired;
 mod follower;
 mod idle;
 mod leader;
 mod lease;
-mod membership;
+
 mod namespace;
 mod page;
 mod pinned;
 mod report;
+mod requests;
 mod reshape;
 mod route;
 mod turns;
@@ -277,18 +278,6 @@ impl Local {
         } else {
             budget.take(size_bytes().max(1))
         }
-    }
-
-    /// Like [`Local::serve`], for an administrative call. Such a call is never reported as slow,
-    /// however long it takes.
-    async fn bounded<T>(
-        &self,
-        operation: &'static str,
-        within: Duration,
-        work: impl Future<Output = Result<T, CallError>>,
-        late: fn(String) -> CallError,
-    ) -> Result<T, CallError> {
-        self.serve(operation, None, within, pin!(work), late).await
     }
 
     /// Runs `work` until it finishes, times out, or the node stops. `late` builds the error for the

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{PartitionId, ReplicaId};
-use crate::partition::{Descriptor, Epoch, Replica, Role, Route};
+use crate::partition::{Descriptor, Epoch, Replica, Role};
 
 /// The value of [`CheckState::done_ppm`] for a complete round.
 pub const ROUND_PPM: u32 = 1_000_000;
@@ -207,31 +207,6 @@ pub struct Digest {
 
 /// The digest of a page, or a description of the damage that keeps the replica from reading it.
 pub type PageReply = Result<Digest, String>;
-
-/// A request that belongs to a check.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CheckCall {
-    /// Asks the partition's leader to check one span.
-    Span {
-        /// The partition and its epoch.
-        route: Route,
-        /// The position at which the span begins.
-        from: Bytes,
-        /// Whether replicas that differ from a majority are replaced.
-        discard_diverged: bool,
-    },
-    /// The leader asks one replica for a digest.
-    Page(PageRequest),
-}
-
-/// The response to a [`CheckCall`] of the same name.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CheckReply {
-    /// The result for the span.
-    Span(CheckedSpan),
-    /// The replica's answer.
-    Page(PageReply),
-}
 
 #[cfg(test)]
 mod tests {

@@ -279,8 +279,9 @@ fn a_routed_write_without_a_request_id_checks_a_remote_lease_atomically() {
                 conditions,
                 ops: vec![it.put_with(lease, key)],
             };
-            let written = cluster
-                .on(leader, move |node| node.endpoint().commit(route, write.into(), PATIENCE));
+            let written = cluster.on(leader, move |node| {
+                node.endpoint().commit(route, write.into(), Vec::new(), PATIENCE)
+            });
             written.await.expect("the node runs").map(|(_, reply)| reply.version)
         };
 

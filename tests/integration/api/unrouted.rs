@@ -9,8 +9,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt as _;
-use kontiki_client::{Answer, Client, ClientOptions, Endpoint, NodeStatus, TcpDial};
+use futures::{FutureExt as _, TryFutureExt as _};
+use kontiki_client::request::{self, AdvanceClock, OpenSession, Response, TransferLeader};
+use kontiki_client::{
+    Activity, Answer, Answers, Client, ClientOptions, Contact, Delivery, EmbeddedNode, Endpoint,
+    NodeStatus, TcpDial, Variant,
+};
 use kontiki_proto::error::from_status;
 use kontiki_proto::v1::cluster_client::ClusterClient;
 use kontiki_proto::v1::kv_client::KvClient;
@@ -18,10 +22,11 @@ use kontiki_proto::{convert, v1};
 use kontiki_types::command::Route;
 use kontiki_types::limits::MESSAGE_BYTES_MAX;
 use kontiki_types::read::{Changes, ReadData, Scan};
-use kontiki_types::txn::{Branch, ReadRange, Txn};
+use kontiki_types::txn::{Branch, ReadRange, TurnRequest, Txn};
+use kontiki_types::watch::Subscription;
 use kontiki_types::{
-    Bytes, CallError, Descriptor, NodeId, NodeInfo, PartitionId, PartitionMap, Read, ReadLevel,
-    ReadReply, SessionId, Version, Write, WriteReply, key,
+    Bytes, CallError, ClusterId, Descriptor, NodeId, NodeInfo, PartitionId, PartitionMap, Read,
+    ReadLevel, ReadReply, SessionId, Version, WriteReply, key, pinned,
 };
 use tonic::Request;
 use tonic::transport::Channel;
@@ -269,12 +274,84 @@ impl Shared {
     }
 }
 
-impl Endpoint for Unrouted {
-    fn write(&self, route: Route, write: Write<Bytes>, timeout: Duration) -> Answer<WriteReply> {
-        self.commit(route, write.into(), timeout).map(|answer| Ok(answer?.1)).boxed()
+fn unsupported<T: Send + 'static>() -> Answer<T> {
+    std::future::ready(Err(CallError::unavailable("this node does not support the call"))).boxed()
+}
+
+impl Unrouted {
+    fn open_session(&self, route: Route, timeout: Duration) -> Answer<SessionId> {
+        let shared = Arc::clone(&self.shared);
+        async move {
+            let request = v1::OpenSessionRequest {
+                key: shared.first_key(route.partition),
+                route: None,
+                ..Default::default()
+            };
+            let answer = shared.kv(route.partition).open_session(timed(request, timeout)).await;
+            let session =
+                answer.map_err(|status| from_status(&status, false))?.into_inner().session;
+            let session = convert::session(session)?;
+            assert_eq!(
+                session.partition, route.partition,
+                "a session is opened where its key lies"
+            );
+            Ok(session)
+        }
+        .boxed()
     }
 
-    fn commit(&self, route: Route, txn: Txn, timeout: Duration) -> Answer<(Branch, WriteReply)> {
+    fn advance_clock(&self, route: Route, to: Version, timeout: Duration) -> Answer<Version> {
+        let shared = Arc::clone(&self.shared);
+        async move {
+            let key = shared.first_key(route.partition);
+            let request = v1::ClockRequest {
+                route: None,
+                key,
+                ..convert::clock_request(route, &ReadLevel::Linearizable, to)
+            };
+            let answer = shared.kv(route.partition).clock(timed(request, timeout)).await;
+            let answer = answer.map_err(|status| from_status(&status, false))?.into_inner();
+            Ok(convert::reply_of_clock(answer)?.clock)
+        }
+        .boxed()
+    }
+
+    fn status(&self, timeout: Duration) -> Answer<NodeStatus> {
+        let shared = Arc::clone(&self.shared);
+        async move {
+            let mut cluster = ClusterClient::new(shared.channel(PartitionId::SYSTEM));
+            let answer = cluster.status(timed(v1::StatusRequest {}, timeout)).await;
+            let status = answer.map_err(|status| from_status(&status, false))?.into_inner().status;
+            NodeStatus::try_from(status.expect("a status"))
+        }
+        .boxed()
+    }
+
+    fn transfer_leader(&self, partition: PartitionId, to: NodeId, timeout: Duration) -> Answer<()> {
+        let shared = Arc::clone(&self.shared);
+        async move {
+            let request = v1::TransferLeaderRequest {
+                partition_id: partition.0,
+                to_node_id: to.0,
+                local_only: false,
+            };
+            let answer = ClusterClient::new(shared.channel(partition))
+                .transfer_leader(timed(request, timeout))
+                .await;
+            answer.map(|_| ()).map_err(|status| from_status(&status, false))
+        }
+        .boxed()
+    }
+}
+
+impl Endpoint for Unrouted {
+    fn commit(
+        &self,
+        route: Route,
+        txn: Txn,
+        _: Vec<PartitionId>,
+        timeout: Duration,
+    ) -> Answer<(Branch, WriteReply)> {
         let shared = Arc::clone(&self.shared);
         async move {
             let request = v1::WriteRequest { route: None, ..convert::txn_request(route, &txn)? };
@@ -307,27 +384,6 @@ impl Endpoint for Unrouted {
         .boxed()
     }
 
-    fn open_session(&self, route: Route, timeout: Duration) -> Answer<SessionId> {
-        let shared = Arc::clone(&self.shared);
-        async move {
-            let request = v1::OpenSessionRequest {
-                key: shared.first_key(route.partition),
-                route: None,
-                ..Default::default()
-            };
-            let answer = shared.kv(route.partition).open_session(timed(request, timeout)).await;
-            let session =
-                answer.map_err(|status| from_status(&status, false))?.into_inner().session;
-            let session = convert::session(session)?;
-            assert_eq!(
-                session.partition, route.partition,
-                "a session is opened where its key lies"
-            );
-            Ok(session)
-        }
-        .boxed()
-    }
-
     fn read(
         &self,
         route: Route,
@@ -339,50 +395,71 @@ impl Endpoint for Unrouted {
         async move { shared.read(route, level, read, timeout).await }.boxed()
     }
 
-    fn advance_clock(&self, route: Route, to: Version, timeout: Duration) -> Answer<Version> {
-        let shared = Arc::clone(&self.shared);
-        async move {
-            let key = shared.first_key(route.partition);
-            let request = v1::ClockRequest {
-                route: None,
-                key,
-                ..convert::clock_request(route, &ReadLevel::Linearizable, to)
-            };
-            let answer = shared.kv(route.partition).clock(timed(request, timeout)).await;
-            let answer = answer.map_err(|status| from_status(&status, false))?.into_inner();
-            Ok(convert::reply_of_clock(answer)?.clock)
+    fn handle(&self, request: request::Request, timeout: Duration) -> Answer<Response> {
+        match request {
+            request::Request::GetMap(_) => {
+                std::future::ready(Ok(Response::GetMap(self.shared.map.clone()))).boxed()
+            }
+            request::Request::GetStatus(_) => {
+                self.status(timeout).map_ok(Response::GetStatus).boxed()
+            }
+            request::Request::OpenSession(OpenSession { route }) => {
+                self.open_session(route, timeout).map_ok(Response::OpenSession).boxed()
+            }
+            request::Request::AdvanceClock(AdvanceClock { route, to }) => {
+                self.advance_clock(route, to, timeout).map_ok(Response::AdvanceClock).boxed()
+            }
+            request::Request::TransferLeader(TransferLeader { partition, to }) => self
+                .transfer_leader(partition, to, timeout)
+                .map_ok(Response::TransferLeader)
+                .boxed(),
+            request::Request::CheckWrite(_) => {
+                std::future::ready(Ok(Response::CheckWrite(()))).boxed()
+            }
+            _ => unsupported(),
         }
-        .boxed()
     }
 
-    fn map(&self, _: Duration) -> Answer<PartitionMap> {
-        std::future::ready(Ok(self.shared.map.clone())).boxed()
+    fn read_in_turn(
+        &self,
+        route: Route,
+        level: ReadLevel,
+        read: Read,
+        _: TurnRequest,
+        timeout: Duration,
+    ) -> Answer<(ReadReply, Vec<u32>)> {
+        self.read(route, level, read, timeout).map(|reply| Ok((reply?, Vec::new()))).boxed()
     }
 
-    fn status(&self, timeout: Duration) -> Answer<NodeStatus> {
-        let shared = Arc::clone(&self.shared);
-        async move {
-            let mut cluster = ClusterClient::new(shared.channel(PartitionId::SYSTEM));
-            let answer = cluster.status(timed(v1::StatusRequest {}, timeout)).await;
-            let status = answer.map_err(|status| from_status(&status, false))?.into_inner().status;
-            NodeStatus::try_from(status.expect("a status"))
-        }
-        .boxed()
+    fn watch(&self, _: Route, _: Subscription, _: Duration) -> Answer<Answers<Delivery>> {
+        unsupported()
     }
 
-    fn transfer_leader(&self, partition: PartitionId, to: NodeId, timeout: Duration) -> Answer<()> {
-        let shared = Arc::clone(&self.shared);
-        async move {
-            let request = v1::TransferLeaderRequest {
-                partition_id: partition.0,
-                to_node_id: to.0,
-                local_only: false,
-            };
-            let answer = ClusterClient::new(shared.channel(partition))
-                .transfer_leader(timed(request, timeout))
-                .await;
-            answer.map(|_| ()).map_err(|status| from_status(&status, false))
-        }
-        .boxed()
+    fn pinned(&self, _: Route, _: pinned::Call, _: Duration) -> Answer<pinned::Answer> {
+        unsupported()
+    }
+
+    fn variant(&self, _: Variant<'_>) -> Option<Arc<dyn Endpoint>> {
+        None
+    }
+
+    fn cluster(&self) -> Option<ClusterId> {
+        None
+    }
+
+    fn contact(&self) -> Contact {
+        Contact::Answers
+    }
+
+    fn is_reachable(&self) -> bool {
+        true
+    }
+
+    fn activity(&self) -> Option<&Activity> {
+        None
+    }
+
+    fn embedded(&self) -> Option<&dyn EmbeddedNode> {
+        None
     }
 }

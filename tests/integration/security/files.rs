@@ -5,7 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use kontiki::{Certificates, ClientOptions, Pem, Secret, TcpDial};
-use kontiki_client::{Endpoint as _, Remote};
+use kontiki_client::request::GetMap;
+use kontiki_client::{EndpointExt as _, Remote};
 use kontiki_tests::load::{self, Load};
 use kontiki_tests::ports::free_addr;
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE, Server};
@@ -159,10 +160,12 @@ async fn certificates_of_openssl_are_judged_replaced_and_revoked() {
     let certificates = Certificates::from_pem(&pem("root_expired")).unwrap();
     let options = ClientOptions { certificates: Some(certificates.clone()), ..Default::default() };
     let late = Remote::new(&cluster.addrs()[0], Arc::new(TcpDial), &options).unwrap();
-    assert!(late.map(DEADLINE).await.is_err());
+    assert!(late.send(GetMap, DEADLINE).await.is_err());
     certificates.replace(&pem("root")).unwrap();
-    until("a refused client shows its new certificate", async || late.map(DEADLINE).await.is_ok())
-        .await;
+    until("a refused client shows its new certificate", async || {
+        late.send(GetMap, DEADLINE).await.is_ok()
+    })
+    .await;
 
     cluster.node(3).kill().await;
     shell(&cluster, "as root node remove 3; as root user remove ann").await.expect_ok();

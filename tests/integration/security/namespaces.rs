@@ -9,7 +9,8 @@ use kontiki::{
     CallError, ErrorKind, NamespaceChange, NamespaceId, QuotaChange, Reject, ScanOptions,
     WatchOptions, key,
 };
-use kontiki_client::Endpoint as _;
+use kontiki_client::request::{FollowMap, GetMap, OpenSession};
+use kontiki_client::{Endpoint as _, EndpointExt as _};
 use kontiki_proto::v1::{self, kv_client::KvClient};
 use kontiki_tests::processes::DEADLINE;
 use kontiki_types::command::Route;
@@ -96,11 +97,11 @@ async fn a_team_has_its_namespace_and_nothing_of_the_others() {
     let direct = remote(node, Some(&token));
     let inner = real.lookup(&key::internal(foreign, b"salary/b")).unwrap();
     until("the node has the map", async || {
-        direct.map(DEADLINE).await.unwrap().get(inner.id).is_some()
+        direct.send(GetMap, DEADLINE).await.unwrap().get(inner.id).is_some()
     })
     .await;
-    let map = direct.map(DEADLINE).await.unwrap();
-    let streamed = direct.maps(DEADLINE).await.unwrap().try_next().await.unwrap();
+    let map = direct.send(GetMap, DEADLINE).await.unwrap();
+    let streamed = direct.send(FollowMap, DEADLINE).await.unwrap().try_next().await.unwrap();
     let get = Read::Get { keys: vec![key::internal(own, b"z")] };
     let stale = direct
         .read(
@@ -120,7 +121,7 @@ async fn a_team_has_its_namespace_and_nothing_of_the_others() {
         "{shown}"
     );
     assert!(matches!(
-        direct.open_session(inner.route(), DEADLINE).await,
+        direct.send(OpenSession { route: inner.route() }, DEADLINE).await,
         Err(CallError::Denied(_))
     ));
 

@@ -8,7 +8,8 @@ use kontiki::{
     CallError, Client, ErrorKind, NamespaceId, Node, NodeId, PartitionId, ReadLevel, ScanOptions,
     Token, UserToken, Version, key,
 };
-use kontiki_client::Endpoint as _;
+use kontiki_client::request::ChangeAccess;
+use kontiki_client::{Endpoint as _, EndpointExt as _};
 use kontiki_tests::processes::DEADLINE;
 use kontiki_types::Read;
 use kontiki_types::command::Route;
@@ -63,7 +64,10 @@ async fn a_revocation_reaches_a_node_without_the_system_partition_by_itself_and_
 
     assert_eq!(
         leader
-            .change_access(AccessChange::Grant { user, grants }, granted - 1, DEADLINE)
+            .send(
+                ChangeAccess { change: AccessChange::Grant { user, grants }, after: granted - 1 },
+                DEADLINE
+            )
             .await
             .unwrap(),
         granted

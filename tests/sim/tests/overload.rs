@@ -23,7 +23,7 @@ async fn refusals(cluster: &Cluster, seconds: u64) -> Outcome<Vec<Retry>> {
         let write = Write { epoch: route.epoch, request: None, conditions: Vec::new(), ops };
         let writes = (0..10 * seconds).map(async |number| {
             sleep(Duration::from_millis(100 * number)).await;
-            node.endpoint().write(route, write.clone(), DELAY_MAX).await
+            node.endpoint().commit(route, write.clone().into(), Vec::new(), DELAY_MAX).await
         });
         join_all(writes).await
     };

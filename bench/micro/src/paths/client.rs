@@ -6,16 +6,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use kontiki_bench::Failure;
-use kontiki_bench::workload;
-use kontiki_client::{Answer, Client, ClientOptions, Endpoint, NodeStatus, TcpDial};
+use kontiki_bench::{Failure, workload};
+use kontiki_client::request::{OpenSession, Request, Response};
+use kontiki_client::{
+    Activity, Answer, Answers, Client, ClientOptions, Contact, Delivery, EmbeddedNode, Endpoint,
+    TcpDial, Variant,
+};
 use kontiki_types::command::Route;
 use kontiki_types::partition::{even_boundaries, initial_partitions};
 use kontiki_types::read::ReadData;
-use kontiki_types::txn::{Branch, Txn};
+use kontiki_types::txn::{Branch, ReadRange, TurnRequest, Txn};
+use kontiki_types::watch::Subscription;
 use kontiki_types::{
-    Bytes, CallError, Level, NodeId, OpResult, PartitionId, PartitionMap, Read, ReadLevel,
-    ReadReply, Row, SessionId, Version, Write, WriteReply,
+    Bytes, CallError, ClusterId, Level, NodeId, OpResult, PartitionId, PartitionMap, Read,
+    ReadLevel, ReadReply, Row, SessionId, Version, WriteReply, pinned,
 };
 use tokio::runtime::Runtime;
 
@@ -40,19 +44,17 @@ fn not_asked<T: Send + 'static>() -> Answer<T> {
 }
 
 impl Endpoint for Willing {
-    fn write(&self, _route: Route, _write: Write<Bytes>, _timeout: Duration) -> Answer<WriteReply> {
-        not_asked()
-    }
-
-    fn commit(&self, _route: Route, txn: Txn, _timeout: Duration) -> Answer<(Branch, WriteReply)> {
+    fn commit(
+        &self,
+        _route: Route,
+        txn: Txn,
+        _others: Vec<PartitionId>,
+        _timeout: Duration,
+    ) -> Answer<(Branch, WriteReply)> {
         now(Ok((
             Branch::Then,
             WriteReply { version: VERSION, results: vec![OpResult::Put; txn.write.ops.len()] },
         )))
-    }
-
-    fn open_session(&self, route: Route, _timeout: Duration) -> Answer<SessionId> {
-        now(Ok(SessionId { partition: route.partition, opened: VERSION }))
     }
 
     fn read(
@@ -71,25 +73,70 @@ impl Endpoint for Willing {
         }))
     }
 
-    fn advance_clock(&self, _route: Route, _to: Version, _timeout: Duration) -> Answer<Version> {
-        not_asked()
+    fn handle(&self, request: Request, _timeout: Duration) -> Answer<Response> {
+        match request {
+            Request::GetMap(_) => now(Ok(Response::GetMap(self.map.clone()))),
+            Request::OpenSession(OpenSession { route }) => {
+                now(Ok(Response::OpenSession(SessionId {
+                    partition: route.partition,
+                    opened: VERSION,
+                })))
+            }
+            _ => not_asked(),
+        }
     }
 
-    fn map(&self, _timeout: Duration) -> Answer<PartitionMap> {
-        now(Ok(self.map.clone()))
-    }
-
-    fn status(&self, _timeout: Duration) -> Answer<NodeStatus> {
-        not_asked()
-    }
-
-    fn transfer_leader(
+    fn read_in_turn(
         &self,
-        _partition: PartitionId,
-        _to: NodeId,
-        _timeout: Duration,
-    ) -> Answer<()> {
+        route: Route,
+        level: ReadLevel,
+        read: Read,
+        _: TurnRequest,
+        timeout: Duration,
+    ) -> Answer<(ReadReply, Vec<u32>)> {
+        self.read(route, level, read, timeout).map(|reply| Ok((reply?, Vec::new()))).boxed()
+    }
+
+    fn validate(
+        &self,
+        _: Route,
+        _: Vec<ReadRange>,
+        _: Option<Version>,
+        _: Duration,
+    ) -> Answer<Option<Version>> {
+        std::future::ready(Ok(None)).boxed()
+    }
+
+    fn watch(&self, _: Route, _: Subscription, _: Duration) -> Answer<Answers<Delivery>> {
         not_asked()
+    }
+
+    fn pinned(&self, _: Route, _: pinned::Call, _: Duration) -> Answer<pinned::Answer> {
+        not_asked()
+    }
+
+    fn variant(&self, _: Variant<'_>) -> Option<Arc<dyn Endpoint>> {
+        None
+    }
+
+    fn cluster(&self) -> Option<ClusterId> {
+        None
+    }
+
+    fn contact(&self) -> Contact {
+        Contact::Answers
+    }
+
+    fn is_reachable(&self) -> bool {
+        true
+    }
+
+    fn activity(&self) -> Option<&Activity> {
+        None
+    }
+
+    fn embedded(&self) -> Option<&dyn EmbeddedNode> {
+        None
     }
 }
 

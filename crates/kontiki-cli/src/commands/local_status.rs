@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use kontiki::CallError;
-use kontiki_client::{
-    ClientOptions, Dial, Endpoint as _, Io, NodeRequest, NodeResponse, Remote, TcpDial,
-};
+use kontiki_client::request::GetHealth;
+use kontiki_client::{ClientOptions, Dial, EndpointExt as _, Io, Remote, TcpDial};
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -109,7 +108,7 @@ async fn is_ready(
     let options =
         ClientOptions { connect_timeout: left, keep_alive_timeout: left, ..options.clone() };
     let answer = Remote::new(name, Arc::new(DialTo(address.to_owned())), &options)?
-        .handle(NodeRequest::Health, left)
+        .send(GetHealth, left)
         .await?;
-    Ok(matches!(answer, NodeResponse::Health(true)))
+    Ok(answer)
 }

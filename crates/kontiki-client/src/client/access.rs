@@ -13,10 +13,13 @@ use kontiki_types::access::{
     AccessChange, AuditRow, Caller, Fingerprint, Grant, OnBehalf, Refusals, Users,
 };
 use kontiki_types::logins::{LoginChange, Logins};
-use kontiki_types::{CallError, Error, NodeId, PartitionId, PartitionMap};
+use kontiki_types::{CallError, Error, NodeId};
 
-use super::Client;
-use crate::endpoint::Endpoint;
+use super::{Client, members};
+use crate::endpoint::request::{
+    ChangeAccess, ChangeLogins, GetLogins, GetRefusals, GetRevokedKeys, GetUsers, ReadAudit,
+    TypedRequest,
+};
 
 /// How long to wait for all members to confirm that they enforce a change of the access rules.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -30,10 +33,6 @@ pub struct AccessChanged {
     /// The members that have not confirmed the change. They authorize requests with older rules
     /// until they are reachable again.
     pub unconfirmed: Vec<NodeId>,
-}
-
-pub(super) fn members(map: &PartitionMap) -> impl Iterator<Item = NodeId> {
-    map.nodes.iter().filter(|node| node.state.is_member()).map(|node| node.id)
 }
 
 /// Users and permissions.
@@ -60,31 +59,28 @@ impl Client {
     /// Returns the access mode and the users. An administrator sees all users, and any other caller
     /// sees only itself.
     pub async fn users(&self) -> Result<Users, Error> {
-        self.router().users(true, self.call()).await.map_err(|error| self.failed(error))
+        self.ask(GetUsers { with_users: true }).await
     }
 
     /// Returns the fingerprints of the certificate keys that were revoked because their nodes were
     /// removed. Requires the admin permission.
     #[doc(hidden)]
     pub async fn revoked_node_keys(&self) -> Result<BTreeMap<Fingerprint, NodeId>, Error> {
-        self.router().revoked_node_keys(self.call()).await.map_err(|error| self.failed(error))
+        self.ask(GetRevokedKeys).await
     }
 
     /// Changes the access rules, and waits up to 5 s for all members to enforce the new rules.
     pub async fn change_access(&self, change: AccessChange) -> Result<AccessChanged, Error> {
-        let version = self
-            .router()
-            .change_access(&change, self.call())
-            .await
-            .map_err(|error| self.failed(error))?;
-        Ok(self.confirmed(version).await)
+        change.check().map_err(|reject| self.failed(reject.into()))?;
+        let version = self.change_rules(|after| ChangeAccess { change, after }).await;
+        Ok(self.confirmed(version.map_err(|error| self.failed(error))?).await)
     }
 
     /// Returns etcd's accounts and roles. A caller without the admin permission learns only whether
     /// etcd's authentication is enabled.
     #[doc(hidden)]
     pub async fn logins(&self) -> Result<Logins, Error> {
-        self.router().logins(self.call()).await.map_err(|error| self.failed(error))
+        self.ask(GetLogins).await
     }
 
     /// Like [`Client::change_access`], for etcd's accounts and roles.
@@ -97,14 +93,26 @@ impl Client {
     /// waiting for the members.
     #[doc(hidden)]
     pub async fn commit_logins(&self, change: &LoginChange) -> Result<u64, CallError> {
-        self.router().change_logins(change, self.call()).await
+        self.change_rules(|after| ChangeLogins { change: change.clone(), after }).await
     }
 
     /// Returns whether a member confirms, within this client's timeout, that it enforces a version
     /// of the access rules.
     #[doc(hidden)]
     pub async fn is_enforced_by(&self, node: NodeId, version: u64) -> bool {
-        self.router().confirms(&self.map(), node, version, self.call()).await
+        self.router().confirms(node, version, self.call()).await
+    }
+
+    /// Changes the access rules or a namespace exactly once, and returns the rules' new version.
+    /// Every attempt carries the version that they had before the first one, so that the leader can
+    /// detect duplicates.
+    pub(super) async fn change_rules<R: TypedRequest<Reply = u64>>(
+        &self,
+        request: impl FnOnce(u64) -> R,
+    ) -> Result<u64, CallError> {
+        let call = self.call();
+        let before = self.router().ask(GetUsers { with_users: false }, call.part()).await?;
+        self.router().ask(request(before.version), call).await
     }
 
     /// Waits for the members to enforce the given version of the access rules.
@@ -116,10 +124,9 @@ impl Client {
         let _ = router.refresh(&refresh, router.map.view().generation).await;
         router.refresh_from_source(&refresh).await;
         let map = self.map();
-        let confirmed = join_all(
-            members(&map).map(|node| router.confirms(&map, node, version, patient.call())),
-        )
-        .await;
+        let confirmed =
+            join_all(members(&map).map(|node| router.confirms(node, version, patient.call())))
+                .await;
         let unconfirmed = members(&map)
             .zip(confirmed)
             .filter(|(_, confirmed)| !confirmed)
@@ -136,8 +143,7 @@ impl Client {
         user: impl Into<String>,
         valid: Option<Duration>,
     ) -> Result<(UserToken, AccessChanged), Error> {
-        let now =
-            self.router().users(false, self.call()).await.map_err(|error| self.failed(error))?;
+        let now = self.ask(GetUsers { with_users: false }).await?;
         let expires_ms = valid.map(|valid| {
             now.now_ms.saturating_add(valid.as_millis().try_into().unwrap_or(u64::MAX))
         });
@@ -169,13 +175,7 @@ impl Client {
     /// Returns the requests that each member has denied, ordered by node id.
     pub async fn refusals(&self) -> Result<Vec<(NodeId, Result<Refusals, Error>)>, Error> {
         let map = self.refresh_map().await?;
-        let answers =
-            join_all(members(&map).map(|node| self.router().refusals(&map, node, self.call())))
-                .await;
-        Ok(members(&map)
-            .zip(answers)
-            .map(|(node, answer)| (node, answer.map_err(|error| self.failed(error))))
-            .collect())
+        Ok(self.ask_members(&map, GetRefusals).await)
     }
 
     /// Streams the audit log entries numbered above `after`, each exactly once, oldest first. With
@@ -185,11 +185,8 @@ impl Client {
         let rows = stream::try_unfold(
             (self.clone(), None, after),
             move |(client, mut rows, after)| async move {
-                let open = |endpoint: &dyn Endpoint, time| endpoint.audit(after, follow, time);
-                let row = client
-                    .router()
-                    .next_item(&mut rows, PartitionId::SYSTEM, || client.call(), open)
-                    .await;
+                let request = ReadAudit { after, follow };
+                let row = client.router().next_item(&mut rows, request, || client.call()).await;
                 let Some(row) = row.map_err(|error| client.failed(error))? else { return Ok(None) };
                 let after = row.number;
                 Ok(Some((row, (client, rows, after))))

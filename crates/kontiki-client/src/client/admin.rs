@@ -7,13 +7,14 @@ use futures::future::join_all;
 use kontiki_types::namespace::check_name;
 use kontiki_types::replication::{Replication, check_factor};
 use kontiki_types::report::CallReport;
-use kontiki_types::{
-    CallError, Error, NodeId, NodeInfo, PartitionId, PartitionMap, Reject, ReplicaId,
-};
+use kontiki_types::{CallError, Error, NodeId, NodeInfo, PartitionId, PartitionMap, ReplicaId};
 
 use super::Client;
-use crate::endpoint::cluster_change::{ClusterChange, Join, Joined};
-use crate::endpoint::request::{NodeRequest, NodeResponse};
+use crate::endpoint::cluster_change::ClusterChange;
+use crate::endpoint::request::{
+    ChangeCluster, GetReplication, GetSlowCalls, GetStatus, ListReadmissions, Readmit, SetReplicas,
+    TransferLeader,
+};
 use crate::endpoint::status::NodeStatus;
 
 /// Status and leadership.
@@ -33,11 +34,11 @@ impl Client {
         timeout: impl Fn(NodeId) -> Duration,
     ) -> Result<Vec<(NodeInfo, Result<NodeStatus, Error>)>, Error> {
         let map = self.map_for_all().await?;
-        Ok(self
-            .ask_members(&map, |node| {
-                self.router().status(&map, node, self.call().with_attempts_of(timeout(node)))
-            })
-            .await)
+        let ask = |node| {
+            let client = self.with_attempts_of(timeout(node).min(self.attempt_max));
+            async move { client.ask_node(node, GetStatus).await }
+        };
+        Ok(self.survey(&map, ask).await)
     }
 
     /// Returns the last 128 slow calls of each member, the oldest first. The members are queried as
@@ -46,11 +47,19 @@ impl Client {
         &self,
     ) -> Result<Vec<(NodeInfo, Result<Vec<CallReport>, Error>)>, Error> {
         let map = self.map_for_all().await?;
-        Ok(self.ask_members(&map, |node| self.router().slow_calls(&map, node, self.call())).await)
+        let ask = |node| async move {
+            match self.ask_node(node, GetSlowCalls).await? {
+                (author, calls) if author == node => Ok(calls),
+                (other, _) => {
+                    Err(CallError::unavailable(format!("{other} answers in place of {node}")))
+                }
+            }
+        };
+        Ok(self.survey(&map, ask).await)
     }
 
-    /// Queries all members concurrently.
-    async fn ask_members<T, F: Future<Output = Result<T, CallError>>>(
+    /// Queries all members concurrently, and returns their entries in the map with the answers.
+    async fn survey<T, F: Future<Output = Result<T, CallError>>>(
         &self,
         map: &PartitionMap,
         ask: impl Fn(NodeId) -> F,
@@ -102,25 +111,15 @@ impl Client {
         from: NodeId,
         to: NodeId,
     ) -> Result<(), CallError> {
-        self.router().place_leader(partition, from, to, self.call()).await
+        // A request that reached `to` would count there as that of an operator.
+        self.ask_node(from, TransferLeader { partition, to }).await?;
+        self.router().map.set_leader(partition, to);
+        Ok(())
     }
 }
 
 /// Membership changes.
 impl Client {
-    /// Adds a node to the cluster.
-    #[doc(hidden)]
-    pub async fn join(&self, join: Join) -> Result<Joined, Error> {
-        let joined = self
-            .router()
-            .change_cluster(ClusterChange::Join(join), self.call())
-            .await
-            .map_err(|error| self.failed(error))?;
-        joined.ok_or_else(|| {
-            self.failed(Reject::invalid("the response to a join has no node id").into())
-        })
-    }
-
     /// Moves replicas of a partition: adds a replica on each node in `add`, and removes the
     /// replicas in `remove`.
     ///
@@ -135,20 +134,12 @@ impl Client {
         remove: Vec<ReplicaId>,
     ) -> Result<(), Error> {
         let change = ClusterChange::Replicas { partition, conf, add, remove };
-        self.router()
-            .change_cluster(change, self.call())
-            .await
-            .map(drop)
-            .map_err(|error| self.failed(error))
+        self.ask(ChangeCluster { change }).await.map(drop)
     }
 
     /// Starts moving all replicas off a node. The node can be shut down once its state is `Gone`.
     pub async fn decommission(&self, node: NodeId) -> Result<(), Error> {
-        self.router()
-            .change_cluster(ClusterChange::Decommission(node), self.call())
-            .await
-            .map(drop)
-            .map_err(|error| self.failed(error))
+        self.ask(ChangeCluster { change: ClusterChange::Decommission(node) }).await.map(drop)
     }
 
     /// Removes a node that is permanently lost. The call is rejected if a partition would lose its
@@ -159,11 +150,7 @@ impl Client {
     #[doc(alias = "member_remove")]
     pub async fn remove_node(&self, node: NodeId, force: bool) -> Result<(), Error> {
         let change = ClusterChange::Remove { node, force };
-        self.router()
-            .change_cluster(change, self.call())
-            .await
-            .map(drop)
-            .map_err(|error| self.failed(error))
+        self.ask(ChangeCluster { change }).await.map(drop)
     }
 
     /// Lets the node at `addr`, which was decommissioned or removed, return as a new node. The node
@@ -173,22 +160,12 @@ impl Client {
     ///
     /// Certificate keys that the removal has revoked stay revoked. Requires the permission `admin`.
     pub async fn readmit(&self, addr: &str) -> Result<(), Error> {
-        self.ask_membership(NodeRequest::Readmit(addr.to_owned())).await.map(drop)
+        self.ask(Readmit { addr: addr.to_owned() }).await
     }
 
     /// Returns the readmitted addresses at which no node has joined yet.
     pub async fn readmitted_addresses(&self) -> Result<Vec<String>, Error> {
-        match self.ask_membership(NodeRequest::Readmissions).await? {
-            NodeResponse::Readmissions(addrs) => Ok(addrs),
-            other => Err(self.failed(other.unexpected())),
-        }
-    }
-
-    /// Sends a request about readmissions or replication factors to the leader of the system
-    /// partition.
-    #[doc(hidden)]
-    pub async fn ask_membership(&self, request: NodeRequest) -> Result<NodeResponse, Error> {
-        self.router().ask_membership(request, self.call()).await.map_err(|error| self.failed(error))
+        self.ask(ListReadmissions).await
     }
 }
 
@@ -197,10 +174,7 @@ impl Client {
     /// Returns the replication factors of the cluster and of its namespaces. Requires the
     /// permission `observe`.
     pub async fn replication(&self) -> Result<Replication, Error> {
-        match self.ask_membership(NodeRequest::Replication).await? {
-            NodeResponse::Replication(replication) => Ok(replication),
-            other => Err(self.failed(other.unexpected())),
-        }
+        self.ask(GetReplication).await
     }
 
     /// Sets the cluster's replication factor to 1, 3, 5 or 7. It applies to all namespaces that do
@@ -211,9 +185,7 @@ impl Client {
     #[doc(alias = "replication_factor")]
     pub async fn set_replicas(&self, replicas: u32) -> Result<(), Error> {
         check_factor(replicas).map_err(|reject| self.failed(reject.into()))?;
-        self.ask_membership(NodeRequest::SetReplicas { namespace: None, replicas: Some(replicas) })
-            .await
-            .map(drop)
+        self.ask(SetReplicas { namespace: None, replicas: Some(replicas) }).await
     }
 
     /// Like [`Client::set_replicas`], for one namespace. The cluster splits partitions to separate
@@ -227,8 +199,6 @@ impl Client {
         check_name(name)
             .and(replicas.map_or(Ok(()), check_factor))
             .map_err(|reject| self.failed(reject.into()))?;
-        self.ask_membership(NodeRequest::SetReplicas { namespace: Some(name.to_owned()), replicas })
-            .await
-            .map(drop)
+        self.ask(SetReplicas { namespace: Some(name.to_owned()), replicas }).await
     }
 }

@@ -7,6 +7,7 @@ use kontiki_types::command::Route;
 use kontiki_types::{CallError, Descriptor, Error, KeyRange, NodeId, PartitionId, Reject};
 
 use super::Client;
+use crate::endpoint::request::CheckPage;
 
 /// A comparison of replicas in progress. It advances only while [`ReplicaCheck::next`] is awaited.
 #[derive(Debug)]
@@ -115,6 +116,6 @@ impl Client {
         node: NodeId,
         page: PageRequest,
     ) -> Result<PageReply, CallError> {
-        self.router().check_page(node, page, self.call()).await
+        self.ask_node(node, CheckPage { page }).await
     }
 }

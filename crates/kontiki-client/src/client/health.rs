@@ -96,7 +96,7 @@ impl Health {
         let map = client.map_for_all().await?;
         let began = Instant::now();
         let members = map.nodes.iter().filter(|node| node.state.is_member());
-        let asked: Vec<_> = members.map(|node| Member::ask(client, &map, node, began)).collect();
+        let asked: Vec<_> = members.map(|node| Member::ask(client, node, began)).collect();
         let (mut nodes, reports): (Vec<_>, Vec<_>) = join_all(asked).await.into_iter().unzip();
 
         // If keys are hidden, hide the fault messages too: they may quote the key of a corrupt

@@ -11,6 +11,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::Shared;
+use crate::endpoint::EndpointExt as _;
+use crate::endpoint::request::FollowMap;
 use crate::router::Call;
 use crate::router::peers::Connect;
 
@@ -47,7 +49,7 @@ async fn keep_map_updated(client: Weak<Shared>) {
         drop(shared);
         pause = ASK_EVERY;
         let Some(node) = node else { continue };
-        let Ok(mut maps) = node.maps(ASK_EVERY).await else { continue };
+        let Ok(mut maps) = node.send(FollowMap, ASK_EVERY).await else { continue };
         let following = async {
             while let (Some(Ok(map)), Some(shared)) = (maps.next().await, client.upgrade()) {
                 shared.router.install_received(map);

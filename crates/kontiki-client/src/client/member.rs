@@ -6,10 +6,11 @@ use std::ops::RangeInclusive;
 use futures::future::join3;
 use kontiki_types::partitioning::ReplicaReport;
 use kontiki_types::problem::{NodeProblems, PeerLink, code};
-use kontiki_types::{CallError, Error, NodeInfo, PartitionId, PartitionMap};
+use kontiki_types::{CallError, Error, NodeInfo, PartitionId};
 use tokio::time::Instant;
 
 use super::Client;
+use crate::endpoint::request::{GetProblems, GetStatus};
 use crate::endpoint::status::{NodeStatus, PartitionStatus};
 
 /// The time that a node and its peers get to connect after its start.
@@ -28,19 +29,16 @@ pub struct Member {
 impl Member {
     pub(super) async fn ask(
         client: &Client,
-        map: &PartitionMap,
+
         info: &NodeInfo,
         began: Instant,
     ) -> (Self, Vec<ReplicaReport>) {
         let own = async {
-            (
-                client.router().problems(map, info.id, client.call()).await,
-                began.elapsed().as_millis() as u64,
-            )
+            (client.ask_node(info.id, GetProblems).await, began.elapsed().as_millis() as u64)
         };
         let reports = client.reports_of(info.id, None);
         let (status, (own, took_ms), reports) =
-            join3(client.router().status(map, info.id, client.call()), own, reports).await;
+            join3(client.ask_node(info.id, GetStatus), own, reports).await;
         let status = status.and_then(|status| match &own {
             // A fault explains itself, even if it is that of another directory at the member's
             // address.

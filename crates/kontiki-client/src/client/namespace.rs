@@ -11,6 +11,7 @@ use kontiki_types::{
 
 use super::Client;
 use super::access::AccessChanged;
+use crate::endpoint::request::{ChangeNamespace, GetUsages, ListNamespaces};
 
 /// Namespaces.
 impl Client {
@@ -77,7 +78,7 @@ impl Client {
     /// Like [`Client::namespaces`], but can select a single namespace or skip collecting the usage
     /// from all nodes.
     pub async fn list_namespaces(&self, selection: Selection) -> Result<NamespaceList, Error> {
-        self.router().namespaces(&selection, self.call()).await.map_err(|error| self.failed(error))
+        self.ask(ListNamespaces { selection }).await
     }
 
     /// Creates a namespace, and returns a client for it.
@@ -111,12 +112,9 @@ impl Client {
 
     /// Changes a namespace, and waits up to 5 s for all members to apply the change.
     pub async fn change_namespace(&self, change: NamespaceChange) -> Result<AccessChanged, Error> {
-        let version = self
-            .router()
-            .change_namespace(&change, self.call())
-            .await
-            .map_err(|error| self.failed(error))?;
-        Ok(self.confirmed(version).await)
+        change.check().map_err(|reject| self.failed(reject.into()))?;
+        let version = self.change_rules(|after| ChangeNamespace { change, after }).await;
+        Ok(self.confirmed(version.map_err(|error| self.failed(error))?).await)
     }
 }
 
@@ -135,6 +133,6 @@ impl Client {
 
     /// Returns the resource usage of namespaces, as measured on one node.
     pub async fn usages_of(&self, node: NodeId, query: &UsageQuery) -> Result<Usages, CallError> {
-        self.router().usages(node, query, self.call()).await
+        self.ask_node(node, GetUsages { query: query.clone() }).await
     }
 }

@@ -4,10 +4,11 @@
 use futures::future::join_all;
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
-use kontiki_types::{CallError, Descriptor, Error, NodeId, PartitionId, Reply, limits};
+use kontiki_types::{Bytes, CallError, Descriptor, Error, NodeId, PartitionId, Reply, limits};
 
 use super::Client;
 use super::keys::internal;
+use crate::endpoint::request::{ApplyReshapeStep, ChangeBoundary, ChangeSettings, GetReports};
 
 /// Splits and merges.
 impl Client {
@@ -20,10 +21,7 @@ impl Client {
     pub async fn split_at(&self, key: impl AsRef<[u8]>) -> Result<Reshaped, Error> {
         let key = internal(self.namespace, key.as_ref())?;
         limits::check_split_key(&key)?;
-        self.router()
-            .reshape(Bound::Add, key, self.call())
-            .await
-            .map_err(|error| self.failed(error))
+        self.change_boundary(Bound::Add, key).await
     }
 
     /// Merges the partition that starts at `key` with the preceding partition. All members must be
@@ -33,10 +31,13 @@ impl Client {
     /// for that in the timeout, or repeat the call.
     pub async fn merge_at(&self, key: impl AsRef<[u8]>) -> Result<Reshaped, Error> {
         let key = internal(self.namespace, key.as_ref())?;
-        self.router()
-            .reshape(Bound::Remove, key, self.call())
-            .await
-            .map_err(|error| self.failed(error))
+        self.change_boundary(Bound::Remove, key).await
+    }
+
+    async fn change_boundary(&self, bound: Bound, at: Bytes) -> Result<Reshaped, Error> {
+        let reshaped = self.ask(ChangeBoundary { bound, at }).await?;
+        self.router().map.learn(&reshaped.partitions);
+        Ok(reshaped)
     }
 
     /// Returns the settings for automatic splits and merges.
@@ -51,10 +52,7 @@ impl Client {
         change: SettingsChange,
     ) -> Result<PartitionSettings, Error> {
         change.applied_to(PartitionSettings::default())?;
-        self.router()
-            .partition_settings(change, self.call())
-            .await
-            .map_err(|error| self.failed(error))
+        self.ask(ChangeSettings { change }).await
     }
 
     /// Returns a report for each replica on the members that respond. The reports of leaders
@@ -82,7 +80,10 @@ impl Client {
         node: NodeId,
         settings: Option<PartitionSettings>,
     ) -> Result<Vec<ReplicaReport>, CallError> {
-        self.router().reports(node, settings, self.call()).await
+        let mut reports = self.ask_node(node, GetReports { settings }).await?;
+        // Another member may have taken over the address.
+        reports.retain(|report| report.node == node);
+        Ok(reports)
     }
 
     /// Runs one step of a split or merge: on the replica at node `on` if that is given, otherwise
@@ -93,7 +94,11 @@ impl Client {
         on: Option<NodeId>,
         step: ReshapeStep,
     ) -> Result<Reply, CallError> {
-        self.router().reshape_step(partition, on, step, self.call()).await
+        let request = ApplyReshapeStep { partition, step };
+        match on {
+            Some(node) => self.ask_node(node, request).await,
+            None => self.router().ask(request, self.call()).await,
+        }
     }
 
     /// Adds partition descriptors to the cached partition map, unless no map has been fetched yet.

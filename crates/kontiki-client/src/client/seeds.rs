@@ -16,7 +16,8 @@ use tokio::time::timeout;
 
 use super::Client;
 use crate::dial::Dial;
-use crate::endpoint::Endpoint as _;
+use crate::endpoint::EndpointExt as _;
+use crate::endpoint::request::GetMap;
 use crate::options::ClientOptions;
 use crate::remote::Remote;
 
@@ -45,7 +46,7 @@ pub(super) async fn other_cluster(
 
     let ask = move |addr: String| async move {
         let node = Remote::over(&addr, Arc::clone(dial), options).ok()?;
-        let map = node.map(wait).await.ok()?;
+        let map = node.send(GetMap, wait).await.ok()?;
         let cluster = node.cluster().filter(|id| *id != own && !map.partitions.is_empty())?;
         Some((addr, cluster, map))
     };

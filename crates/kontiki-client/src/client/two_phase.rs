@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use futures::future::join_all;
 use kontiki_types::command::Route;
 use kontiki_types::txn::{StepReply, TxnStatus, TxnStep};
 use kontiki_types::{CallError, Error, NodeId, PartitionId};
 
 use super::Client;
-use super::access::members;
+use crate::endpoint::request::ListTransactions;
 
 /// Two-phase commits.
 impl Client {
@@ -18,13 +17,7 @@ impl Client {
         &self,
     ) -> Result<Vec<(NodeId, Result<Vec<TxnStatus>, Error>)>, Error> {
         let map = self.refresh_map().await?;
-        let answers =
-            join_all(members(&map).map(|node| self.router().transactions(&map, node, self.call())))
-                .await;
-        Ok(members(&map)
-            .zip(answers)
-            .map(|(node, answer)| (node, answer.map_err(|error| self.failed(error))))
-            .collect())
+        Ok(self.ask_members(&map, ListTransactions).await)
     }
 
     /// Applies one step of a two-phase commit. Used by nodes. After an error, the step may still

@@ -3,71 +3,96 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use kontiki_types::access::OnBehalf;
 use kontiki_types::command::Route;
+use kontiki_types::txn::{Branch, ReadRange, TurnRequest, Txn};
+use kontiki_types::watch::Subscription;
 use kontiki_types::{
-    CallError, KeyRange, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, SessionId,
-    Version, Write, WriteReply,
+    CallError, ClusterId, PartitionId, Read, ReadLevel, ReadReply, Version, WriteReply, pinned,
 };
 
-use crate::endpoint::status::NodeStatus;
-use crate::endpoint::{Answer, Endpoint};
+use crate::dial::activity::Activity;
+use crate::endpoint::delivery::Delivery;
+use crate::endpoint::request::{Request, Response};
+use crate::endpoint::{Answer, Answers, Contact, EmbeddedNode, Endpoint, Variant};
 
 /// An invalid address. Every call fails with the reason.
 pub(crate) struct Unusable(pub(crate) CallError);
 
 impl Unusable {
     fn fail<T: Send + 'static>(&self) -> Answer<T> {
-        let error = self.0.clone();
-        Box::pin(async move { Err(error) })
+        Box::pin(std::future::ready(Err(self.0.clone())))
     }
 }
 
 impl Endpoint for Unusable {
-    fn write(&self, _: Route, _: Write<Bytes>, _: Duration) -> Answer<WriteReply> {
+    fn commit(
+        &self,
+        _: Route,
+        _: Txn,
+        _: Vec<PartitionId>,
+        _: Duration,
+    ) -> Answer<(Branch, WriteReply)> {
         self.fail()
     }
-    fn open_session(&self, _: Route, _: Duration) -> Answer<SessionId> {
-        self.fail()
-    }
+
     fn read(&self, _: Route, _: ReadLevel, _: Read, _: Duration) -> Answer<ReadReply> {
         self.fail()
     }
-    fn advance_clock(&self, _: Route, _: Version, _: Duration) -> Answer<Version> {
+
+    fn read_in_turn(
+        &self,
+        _: Route,
+        _: ReadLevel,
+        _: Read,
+        _: TurnRequest,
+        _: Duration,
+    ) -> Answer<(ReadReply, Vec<u32>)> {
         self.fail()
     }
-    fn map(&self, _: Duration) -> Answer<PartitionMap> {
+
+    fn validate(
+        &self,
+        _: Route,
+        _: Vec<ReadRange>,
+        _: Option<Version>,
+        _: Duration,
+    ) -> Answer<Option<Version>> {
         self.fail()
     }
-    fn status(&self, _: Duration) -> Answer<NodeStatus> {
+
+    fn watch(&self, _: Route, _: Subscription, _: Duration) -> Answer<Answers<Delivery>> {
         self.fail()
     }
-    fn transfer_leader(&self, _: PartitionId, _: NodeId, _: Duration) -> Answer<()> {
+
+    fn pinned(&self, _: Route, _: pinned::Call, _: Duration) -> Answer<pinned::Answer> {
         self.fail()
     }
-    fn check_write(&self, _: KeyRange, _: Duration) -> Answer<()> {
+
+    fn handle(&self, _: Request, _: Duration) -> Answer<Response> {
         self.fail()
     }
-    fn on_behalf(&self, _: &Arc<OnBehalf>) -> Option<Arc<dyn Endpoint>> {
-        Some(Arc::new(Self(self.0.clone())))
+
+    fn variant(&self, variant: Variant<'_>) -> Option<Arc<dyn Endpoint>> {
+        matches!(variant, Variant::OnBehalf(_)).then(|| Arc::new(Self(self.0.clone())) as _)
+    }
+
+    fn cluster(&self) -> Option<ClusterId> {
+        None
+    }
+
+    fn contact(&self) -> Contact {
+        Contact::Answers
     }
 
     fn is_reachable(&self) -> bool {
         false
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use kontiki_types::NamespaceId;
+    fn activity(&self) -> Option<&Activity> {
+        None
+    }
 
-    use super::*;
-
-    #[tokio::test]
-    async fn an_invalid_address_approves_no_write() {
-        let endpoint = Unusable(CallError::unavailable("the address is invalid"));
-        let range = KeyRange::in_namespace(NamespaceId::DEFAULT, b"a", b"z");
-        assert!(endpoint.check_write(range, Duration::from_secs(1)).await.is_err());
+    fn embedded(&self) -> Option<&dyn EmbeddedNode> {
+        None
     }
 }

@@ -11,7 +11,7 @@ use tracing::Span;
 
 use super::confirmed::Confirmed;
 use super::turns::Turns;
-use crate::endpoint::Endpoint;
+use crate::endpoint::{Endpoint, Variant};
 
 /// The span of a call. The span is entered once more when the call ends, because OpenTelemetry uses
 /// a span's last exit as its end time.
@@ -152,7 +152,7 @@ impl Call {
     ) -> Result<Arc<dyn Endpoint>, CallError> {
         let endpoint = self.extensible(endpoint);
         let Some(callers) = &self.on_behalf else { return Ok(endpoint) };
-        endpoint.on_behalf(callers).ok_or_else(|| {
+        endpoint.variant(Variant::OnBehalf(callers)).ok_or_else(|| {
             CallError::unavailable("the node does not accept calls on behalf of others")
         })
     }
@@ -160,7 +160,7 @@ impl Call {
     /// Wraps an endpoint so that its attempts continue while data is being transferred, up to this
     /// call's deadline.
     pub(super) fn extensible(&self, endpoint: Arc<dyn Endpoint>) -> Arc<dyn Endpoint> {
-        endpoint.extensible_until(self.deadline).unwrap_or(endpoint)
+        endpoint.variant(Variant::ExtensibleUntil(self.deadline)).unwrap_or(endpoint)
     }
 
     /// Records that the partition is congested: it has kept this call waiting for `waited` without

@@ -1,16 +1,18 @@
-//! Routes the calls of replica checks.
+//! Routes the spans of replica checks.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kontiki_types::check::{CheckCall, CheckReply, CheckedSpan, PageReply, PageRequest};
+use kontiki_types::check::CheckedSpan;
 use kontiki_types::command::Route;
-use kontiki_types::{CallError, Descriptor, Fault, NodeId, PartitionMap, Retry};
+use kontiki_types::{CallError, Descriptor, PartitionMap, Retry};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{Aim, Call, Failure, Location, Router, Target};
+use crate::endpoint::EndpointExt as _;
+use crate::endpoint::request::CheckSpan;
 
 impl Router {
     /// Checks one span of the partition that holds `key`, and returns that partition's descriptor
@@ -43,7 +45,7 @@ impl Router {
                 .unwrap_or_default();
             let reply = target
                 .endpoint
-                .check(CheckCall::Span { route: target.route, from, discard_diverged }, time);
+                .send(CheckSpan { route: target.route, from, discard_diverged }, time);
 
             let clearest = clearest.clone();
             let since = Instant::now();
@@ -63,40 +65,10 @@ impl Router {
             (error, Some((_, clearer))) if is_unavailable(&error) => clearer,
             (error, _) => error,
         };
-        match self.perform(&mut call, Aim::Leader, place, send).await.map_err(explain)?.1 {
-            (descriptor, CheckReply::Span(span)) => Ok((descriptor, span)),
-            (_, other) => Err(unexpected(&other)),
-        }
-    }
-
-    /// Asks one node for the digest of one page of its replica's data.
-    pub(crate) async fn check_page(
-        &self,
-        node: NodeId,
-        page: PageRequest,
-        call: Call,
-    ) -> Result<PageReply, CallError> {
-        let map = self.map_with(node, &call).await;
-        match self
-            .ask_node(
-                &map,
-                node,
-                &call,
-                |to, time| to.check(CheckCall::Page(page.clone()), time),
-                |_| node,
-            )
-            .await?
-        {
-            CheckReply::Page(reply) => Ok(reply),
-            other => Err(unexpected(&other)),
-        }
+        Ok(self.perform(&mut call, Aim::Leader, place, send).await.map_err(explain)?.1)
     }
 }
 
 fn is_unavailable(error: &CallError) -> bool {
     matches!(error, CallError::Retry(Retry::Unavailable { .. }))
-}
-
-fn unexpected(reply: &CheckReply) -> CallError {
-    Fault::Invariant(format!("a request of a check was answered with {reply:?}")).into()
 }

@@ -1,18 +1,12 @@
 //! Chooses the node for the next attempt, and whether to reach it directly or through another node.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use kontiki_types::command::Route;
-use kontiki_types::problem::NodeProblems;
-use kontiki_types::report::CallReport;
-use kontiki_types::{CallError, Descriptor, NodeId, PartitionMap};
-use tokio::time::Instant;
+use kontiki_types::{Descriptor, NodeId, PartitionMap};
 
-use super::{Aim, Call, Router, limited};
-use crate::endpoint::request::{NodeRequest, NodeResponse};
-use crate::endpoint::status::NodeStatus;
-use crate::endpoint::{Answer, Endpoint};
+use super::{Aim, Call, Router};
+use crate::endpoint::Endpoint;
 
 /// A node, the endpoint through which it is reached, and whether another node relays that
 /// endpoint's calls.
@@ -138,117 +132,6 @@ impl Router {
             self.peers.check(*node, direct, Route { partition: of.id, epoch: of.epoch });
         }
         Some(found)
-    }
-
-    /// The status of one node.
-    pub(crate) async fn status(
-        &self,
-        map: &PartitionMap,
-        node: NodeId,
-        call: Call,
-    ) -> Result<NodeStatus, CallError> {
-        self.ask_node(
-            map,
-            node,
-            &call,
-            |endpoint, time| endpoint.status(time),
-            |status| status.node.id,
-        )
-        .await
-    }
-
-    /// The slow calls of one node.
-    pub(crate) async fn slow_calls(
-        &self,
-        map: &PartitionMap,
-        node: NodeId,
-        call: Call,
-    ) -> Result<Vec<CallReport>, CallError> {
-        let (answerer, calls) = self
-            .ask_node(map, node, &call, |to, time| to.recent_slow_calls(time), |(id, _)| *id)
-            .await?;
-        if answerer == node {
-            Ok(calls)
-        } else {
-            Err(CallError::unavailable(format!("{answerer} answers in place of {node}")))
-        }
-    }
-
-    /// The problems that one node has found itself.
-    pub(crate) async fn problems(
-        &self,
-        map: &PartitionMap,
-        node: NodeId,
-        call: Call,
-    ) -> Result<NodeProblems, CallError> {
-        let send = |to: &dyn Endpoint, time| -> Answer<NodeProblems> {
-            let asked = to.handle(NodeRequest::Problems, time);
-            Box::pin(async move {
-                match asked.await? {
-                    NodeResponse::Problems(problems) => Ok(problems),
-                    other => Err(other.unexpected()),
-                }
-            })
-        };
-        self.ask_node(map, node, &call, send, |answer| answer.node).await
-    }
-
-    /// Sends a request to one specific node, without retries. `answerer` extracts the id of the
-    /// responding node from a response.
-    pub(super) async fn ask_node<T>(
-        &self,
-        map: &PartitionMap,
-        node: NodeId,
-        call: &Call,
-        send: impl Fn(&dyn Endpoint, Duration) -> Answer<T>,
-        answerer: impl Fn(&T) -> NodeId,
-    ) -> Result<T, CallError> {
-        let Some(direct) = self.peers.node(map, node) else {
-            return Err(CallError::unavailable(format!("the map has no address for {node}")));
-        };
-
-        let deadline = Instant::now() + self.attempt_time(call)?;
-        let ask = |endpoint: &Arc<dyn Endpoint>| {
-            let endpoint = endpoint.clone();
-            let left = deadline.saturating_duration_since(Instant::now());
-            let answer =
-                call.through(endpoint.clone()).map(|endpoint| send(endpoint.as_ref(), left));
-            async move { limited(call, endpoint.as_ref(), left, answer?, false).await }
-        };
-        if self.peers.local().is_some() {
-            // An embedded client treats a node as down if the client cannot reach that node
-            // directly, even if a third node can.
-            return ask(&direct).await;
-        }
-
-        let mut why = None;
-        if self.peers.is_open(direct.as_ref()) {
-            match ask(&direct).await {
-                Err(error) if !self.peers.is_open(direct.as_ref()) => why = Some(error),
-                answer => return answer,
-            }
-        }
-
-        let Some(detour) = self.peers.detour(map, node, 0) else {
-            return match why {
-                Some(why) => Err(why),
-                None => ask(&direct).await,
-            };
-        };
-
-        // If the node leads nothing, no other call would notice its return.
-        if let Some(any) = map.partitions.last().filter(|_| why.is_none()) {
-            self.peers.check(node, &direct, Route { partition: any.id, epoch: any.epoch });
-        }
-
-        match ask(&detour).await {
-            Ok(answer) if answerer(&answer) == node => Ok(answer),
-            // Another node has taken over the address.
-            Ok(answer) => Err(why.unwrap_or_else(|| {
-                CallError::unavailable(format!("{} answers in place of {node}", answerer(&answer)))
-            })),
-            Err(error) => Err(why.unwrap_or(error)),
-        }
     }
 }
 

@@ -209,7 +209,7 @@ async fn until_elected(
     route: Route,
 ) -> Option<NodeId> {
     loop {
-        if leader.ask_for_sign_of_life() >= SILENT_AFTER {
+        if leader.activity().is_some_and(|link| link.ask_for_sign_of_life() >= SILENT_AFTER) {
             match voter.read(route, ReadLevel::Linearizable, Read::Clock, PROBE_TIMEOUT).await {
                 Ok(_) => return Some(node),
                 Err(CallError::Reject(_) | CallError::Denied(_)) => return None,

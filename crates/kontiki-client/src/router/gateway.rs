@@ -30,7 +30,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::peers::{Gateway, Peers, SPARE_EVERY};
 use super::retry::{Action, decide};
 use super::{Call, Router, Target};
-use crate::endpoint::Contact;
+use crate::endpoint::{Contact, EndpointExt as _, Variant};
 
 /// An attempt is slow after this time. The gateway then has as long again before new connections
 /// compete with it.
@@ -208,7 +208,7 @@ async fn probe(gateway: Gateway, route: Route, voters: &[NodeId]) -> Option<(Gat
 
     let mut answers = FuturesUnordered::new();
     for &node in voters {
-        let answer = gateway.endpoint.toward(node)?.read(
+        let answer = gateway.endpoint.variant(Variant::Toward(node))?.read(
             route,
             ReadLevel::Linearizable,
             Read::Clock,

@@ -10,9 +10,11 @@ use kontiki_types::{
 };
 use tokio::time::Instant;
 
+use super::locate::{locate_key, locate_partition};
 use super::read::shape;
-use super::write::{locate_key, locate_partition};
 use super::{Aim, Call, Failure, Location, Router, Target};
+use crate::endpoint::EndpointExt as _;
+use crate::endpoint::request::{GetTtl, ListLeases, ListLifetimes, RenewLeases};
 
 impl Router {
     /// Generates a random id for a new lease.
@@ -74,11 +76,8 @@ impl Router {
         };
         let send = |target: &Target, (), time| {
             let sent = Instant::now();
-            target
-                .endpoint
-                .renew(target.route, leases.to_vec(), only_look, time)
-                .map_ok(move |ttls| (sent, ttls))
-                .boxed()
+            let request = RenewLeases { route: target.route, leases: leases.to_vec(), only_look };
+            target.endpoint.send(request, time).map_ok(move |ttls| (sent, ttls)).boxed()
         };
         Ok(self.perform(&mut call, Aim::Leader, place, send).await?.1)
     }
@@ -129,12 +128,10 @@ impl Router {
             let touched = shape(&view.map, range);
             let ask = async |(partition, _): &(PartitionId, u64), mut call: Call| {
                 let send = |target: &Target, (), time| {
-                    target.endpoint.leases_in(
-                        target.route,
-                        key::namespace_of(&range.start),
-                        listing,
-                        time,
-                    )
+                    let namespace = key::namespace_of(&range.start);
+                    target
+                        .endpoint
+                        .send(ListLeases { route: target.route, namespace, listing }, time)
                 };
                 self.perform(&mut call, Aim::Leader, |map| locate_partition(map, *partition), send)
                     .await
@@ -161,8 +158,9 @@ impl Router {
 
     /// Returns when a key expires, or `None` if it does not exist.
     pub(crate) async fn ttl(&self, key: &Bytes, mut call: Call) -> Result<Option<Ttl>, CallError> {
-        let send =
-            |target: &Target, (), time| target.endpoint.key_ttl(target.route, key.clone(), time);
+        let send = |target: &Target, (), time| {
+            target.endpoint.send(GetTtl { route: target.route, key: key.clone() }, time)
+        };
         Ok(self
             .perform(&mut call, Aim::Leader, |map| locate_key(map, key), send)
             .await
@@ -183,11 +181,8 @@ impl Router {
             None => Location::Nowhere,
         };
         let send = |target: &Target, subrange: KeyRange, time| {
-            target
-                .endpoint
-                .lifetimes(target.route, subrange.clone(), at, time)
-                .map_ok(|page| (page, subrange))
-                .boxed()
+            let request = ListLifetimes { route: target.route, range: subrange.clone(), at };
+            target.endpoint.send(request, time).map_ok(|page| (page, subrange)).boxed()
         };
         match self
             .perform(&mut call, Aim::LeaderFirst, place, send)

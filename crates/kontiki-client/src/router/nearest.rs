@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use tracing::debug;
 
 use super::{Aim, Call, Router, Target, limited};
-use crate::endpoint::{Answer, Endpoint};
+use crate::endpoint::{Answer, Endpoint, Variant};
 
 /// After a follower fails a read, the partition's reads go to the leader for this many times as
 /// long as the failed attempt took. A follower that keeps failing therefore wastes only a small
@@ -141,7 +141,7 @@ impl Router {
             .peers
             .node(&target.view.map, node)
             .filter(|direct| self.peers.is_open(direct.as_ref()))?;
-        Some((node, call.through(direct.as_follower()?).ok()?))
+        Some((node, call.through(direct.variant(Variant::Follower)?).ok()?))
     }
 
     /// Sends a read to a follower. Returns `None` if the leader must be asked instead.

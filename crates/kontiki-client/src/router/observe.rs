@@ -110,7 +110,7 @@ impl Router {
             last,
             format!("the last attempt, at {}", target.node),
         ));
-        match self.peers.local_endpoint() {
+        match self.peers.local_endpoint().and_then(|local| local.embedded()) {
             Some(local) => local.report_retries(report),
             None => kontiki_observe::collect(report),
         }

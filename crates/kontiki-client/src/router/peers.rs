@@ -24,7 +24,7 @@ use tokio::time::Instant;
 
 use crate::dial::home::Home;
 use crate::endpoint::interceptor::Interceptor;
-use crate::endpoint::{Contact, Endpoint};
+use crate::endpoint::{Contact, Endpoint, Variant};
 
 /// Creates an endpoint for an address without blocking. The endpoint connects on its first call.
 pub(crate) type Connect = Box<dyn Fn(&str) -> Arc<dyn Endpoint> + Send + Sync>;
@@ -196,7 +196,7 @@ impl Peers {
 
     /// The cluster level that the node inside this process has adopted.
     pub(crate) fn local_level(&self) -> Option<Level> {
-        self.local_endpoint()?.cluster_level()
+        Some(self.local_endpoint()?.embedded()?.cluster_level())
     }
 
     /// Whether this client is embedded in a node that has stopped.
@@ -247,7 +247,7 @@ impl Peers {
         let answering: Vec<_> =
             others.filter(|endpoint| endpoint.contact() == Contact::Answers).collect();
         let (before, first) = answering.split_at(turn.checked_rem(answering.len())?);
-        first.iter().chain(before).find_map(|endpoint| endpoint.toward(node))
+        first.iter().chain(before).find_map(|endpoint| endpoint.variant(Variant::Toward(node)))
     }
 
     /// Starts a background check of whether a node responds at its own address again.

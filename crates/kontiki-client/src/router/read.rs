@@ -1,8 +1,6 @@
 //! Routes reads and advances partition clocks. To read several partitions at one version, their
 //! clocks must first be advanced to that version.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all, try_join_all};
 use kontiki_types::read::{Changes, Scan};
@@ -10,17 +8,15 @@ use kontiki_types::{
     CallError, KeyRange, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, Version,
 };
 
+use super::locate::{locate_key, locate_partition};
 use super::token::{level_for, suffices};
-use super::write::{locate_key, locate_partition};
 use super::{Aim, Call, Failure, Location, Router, Target};
-use crate::endpoint::{Answer, Endpoint};
+use crate::endpoint::request::AdvanceClock;
+use crate::endpoint::{Endpoint, EndpointExt as _};
 
 /// How many times one read may advance a partition's clock. Once is enough unless the leader
 /// changes.
 const CLOCK_MOVES_MAX: u32 = 4;
-/// A page of up to this many rows is usually as small as the reply to a get, and is sent in the
-/// same way.
-const SHORT_PAGE_ROWS_MAX: u32 = 128;
 
 /// A reply, and the partition that sent it.
 #[derive(Debug)]
@@ -55,15 +51,6 @@ fn level_at(call: &Call, level: &ReadLevel, target: &Target) -> ReadLevel {
     confirmed
         .and_then(|confirmed| confirmed.take(target.route))
         .unwrap_or_else(|| level_for(level, target.partition))
-}
-
-fn send_read(target: &Target, level: ReadLevel, read: Read, time: Duration) -> Answer<ReadReply> {
-    match read {
-        Read::Scan(scan) if scan.rows_max <= SHORT_PAGE_ROWS_MAX => {
-            target.endpoint.read_short_page(target.route, level, scan, time)
-        }
-        read => target.endpoint.read(target.route, level, read, time),
-    }
 }
 
 impl Router {
@@ -292,8 +279,9 @@ impl Router {
         to: Version,
         mut call: Call,
     ) -> Result<(PartitionId, Version), Failure> {
-        let advance =
-            |target: &Target, (), time| target.endpoint.advance_clock(target.route, to, time);
+        let advance = |target: &Target, (), time| {
+            target.endpoint.send(AdvanceClock { route: target.route, to }, time)
+        };
         self.perform(&mut call, Aim::Leader, place, advance).await
     }
 
@@ -380,7 +368,7 @@ impl Router {
             let turns = call.turns.clone();
             let send = |time| match turns {
                 Some(turns) => turns.read(&target, asked, read, time),
-                None => send_read(&target, asked, read, time),
+                None => target.endpoint.read(target.route, asked, read, time),
             };
             let error = match self.attempt(call, &target, aim, false, send).await {
                 Ok(Ok(reply)) if *level == ReadLevel::Linearizable => {

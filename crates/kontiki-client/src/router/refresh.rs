@@ -12,7 +12,8 @@ use tokio::time::timeout;
 
 use super::gateway::SLOW_AFTER;
 use super::{Call, REDIRECTS_MAX, Router, limited};
-use crate::endpoint::{Contact, Endpoint};
+use crate::endpoint::request::GetMap;
+use crate::endpoint::{Contact, Endpoint, EndpointExt as _};
 
 impl Router {
     /// Refreshes the map, unless it has changed since generation `seen`. If no node returns a map
@@ -59,7 +60,7 @@ impl Router {
             let fetched = if may_hedge {
                 Box::pin(self.hedged_map(call, endpoint.as_ref(), time)).await
             } else {
-                limited(call, endpoint.as_ref(), time, endpoint.map(time), false).await
+                limited(call, endpoint.as_ref(), time, endpoint.send(GetMap, time), false).await
             };
 
             match fetched {
@@ -134,7 +135,7 @@ impl Router {
                 if let Some(endpoint) = self.peers.node(&map, node)
                     && self.peers.is_open(endpoint.as_ref())
                     && endpoint.is_reachable()
-                    && let Ok(fetched) = endpoint.map(call.left()).await
+                    && let Ok(fetched) = endpoint.send(GetMap, call.left()).await
                 {
                     return self.install_received(fetched);
                 }
@@ -158,12 +159,16 @@ impl Router {
                 matches!(error, CallError::Denied(_) | CallError::Reject(Reject::Invalid { .. }))
             }
         };
-        let mut own = pin!(limited(call, endpoint, time, endpoint.map(time), false));
+        let mut own = pin!(limited(call, endpoint, time, endpoint.send(GetMap, time), false));
         let mut other = pin!(async {
             let spare = self.peers.spare()?;
             let time = self.attempt_time(call).ok()?;
-            let map =
-                spare.endpoint.map(time).await.ok().filter(|map| !map.partitions.is_empty())?;
+            let map = spare
+                .endpoint
+                .send(GetMap, time)
+                .await
+                .ok()
+                .filter(|map| !map.partitions.is_empty())?;
             self.peers.adopt(spare);
             Some(map)
         });

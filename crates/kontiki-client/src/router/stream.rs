@@ -4,23 +4,22 @@
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use kontiki_types::{CallError, PartitionId};
+use kontiki_types::CallError;
 
 use super::retry::{Action, decide};
-use super::write::locate_partition;
-use super::{Aim, Call, Failure, Router, Target};
-use crate::endpoint::{Answer, Answers, Endpoint};
+use super::{Call, Router};
+use crate::endpoint::Answers;
+use crate::endpoint::request::TypedRequest;
 
 impl Router {
-    /// Returns the next item of a stream from a partition's leader, or `None` if the stream is
-    /// complete. `stream` is initially `None`. `open` must request the items after the last one
-    /// returned. Each time the stream is reopened, `call` supplies a new timeout.
-    pub(crate) async fn next_item<T: 'static>(
+    /// Returns the next item of a stream, or `None` if the stream is complete. `stream` is initially
+    /// `None`. `request` must ask for the items after the last one returned. Each time the stream
+    /// is reopened, `call` supplies a new timeout.
+    pub(crate) async fn next_item<T>(
         &self,
         stream: &mut Option<Answers<T>>,
-        partition: PartitionId,
+        request: impl TypedRequest<Reply = Answers<T>> + Clone,
         call: impl Fn() -> Call,
-        open: impl Fn(&dyn Endpoint, Duration) -> Answer<Answers<T>>,
     ) -> Result<Option<T>, CallError> {
         loop {
             if let Some(items) = stream {
@@ -31,11 +30,7 @@ impl Router {
                     item => return item,
                 }
             }
-            let send = |target: &Target, (), time| open(target.endpoint.as_ref(), time);
-            let opened = self
-                .perform(&mut call(), Aim::Leader, |map| locate_partition(map, partition), send)
-                .await;
-            *stream = Some(opened.map_err(Failure::into_call)?.1);
+            *stream = Some(self.ask(request.clone(), call()).await?);
         }
     }
 }

@@ -17,7 +17,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{Router, Target};
-use crate::endpoint::{Answer, Endpoint};
+use crate::endpoint::request::EndTurns;
+use crate::endpoint::{Answer, Endpoint, EndpointExt as _};
 
 /// A key counts as busy for this long after its last turn.
 const BUSY_FOR: Duration = Duration::from_secs(2);
@@ -230,23 +231,14 @@ impl Turns {
         for Held { endpoint, route, keys } in held.into_iter().filter(|held| !held.keys.is_empty())
         {
             let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-            let turn = TurnRequest { ends: true, ..self.request() };
-            runtime.spawn(async move {
-                endpoint
-                    .read_in_turn(
-                        route,
-                        ReadLevel::Linearizable,
-                        Read::Get { keys },
-                        turn,
-                        END_TIMEOUT,
-                    )
-                    .await
-            });
+            let request = EndTurns { route, keys, turn: self.request() };
+            runtime.spawn(endpoint.send(request, END_TIMEOUT));
         }
     }
 }
 
-/// A turn is ended by a get of its key, and the start of a namespace is no key.
+/// Returns whether a read's turns could be ended. That takes their keys as user keys, and the start
+/// of a namespace has none.
 fn can_take_turns(read: &Read) -> bool {
     turn_keys(read).first().is_some_and(|key| key.len() > key::NAMESPACE_PREFIX_BYTES)
 }

@@ -7,11 +7,12 @@ use std::time::Duration;
 use futures::TryFutureExt as _;
 use futures::future::try_join_all;
 use kontiki_types::command::Route;
-use kontiki_types::txn::{Outcome, ReadRange, StepReply, TxnStatus, TxnStep};
-use kontiki_types::{CallError, NodeId, PartitionMap, Reject, Version, limits};
+use kontiki_types::txn::{Outcome, ReadRange, StepReply, TxnStep};
+use kontiki_types::{CallError, PartitionMap, Reject, Version, limits};
 
 use super::{Aim, Call, Failure, Location, Router, Target};
-use crate::endpoint::Endpoint;
+use crate::endpoint::request::ApplyTxnStep;
+use crate::endpoint::{Endpoint, EndpointExt as _};
 
 /// If a partition has more ranges than this to validate, the first request carries only one range.
 /// The partition's clock in the response may already prove that the others are unchanged.
@@ -186,7 +187,8 @@ impl Router {
                 .target(&mut call, Aim::Leader, |map| locate_route(map, route))
                 .await
                 .map_err(Failure::into_call)?;
-            let send = |time| target.endpoint.step(target.route, step.clone(), waits, time);
+            let request = ApplyTxnStep { route: target.route, step: step.clone(), waits };
+            let send = |time| target.endpoint.send(request, time);
             match self.attempt(&mut call, &target, Aim::Leader, step.is_commit(), send).await? {
                 // An expired session does not prove an abort: the coordinating partition may have
                 // applied an earlier attempt, and then discarded the cached reply.
@@ -200,17 +202,6 @@ impl Router {
                 Err(_) => {}
             }
         }
-    }
-
-    /// Lists the transactions in progress in the partitions that one node leads.
-    pub(crate) async fn transactions(
-        &self,
-        map: &PartitionMap,
-        node: NodeId,
-        call: Call,
-    ) -> Result<Vec<TxnStatus>, CallError> {
-        self.ask_node(map, node, &call, |endpoint, time| endpoint.transactions(time), |_| node)
-            .await
     }
 }
 

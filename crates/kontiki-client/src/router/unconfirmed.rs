@@ -11,8 +11,8 @@ use kontiki_types::read::ReadData;
 use kontiki_types::{KeyRange, Read, ReadLevel, ReadReply, Token, Version};
 
 use super::confirmed::level_of;
+use super::locate::locate_key;
 use super::token::suffices;
-use super::write::locate_key;
 use super::{Aim, Call, Router, Target};
 use crate::endpoint::Endpoint;
 

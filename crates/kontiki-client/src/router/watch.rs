@@ -11,8 +11,8 @@ use tokio::time::Instant;
 
 use super::{Aim, Call, Failure, Location, Router, Target};
 use crate::dial::activity::unless_stalled;
-use crate::endpoint::Answers;
 use crate::endpoint::delivery::Delivery;
+use crate::endpoint::{Answers, EndpointExt as _};
 
 /// A replica that sends nothing for this long is abandoned. A healthy replica sends each watch a
 /// message twice per second.

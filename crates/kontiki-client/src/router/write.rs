@@ -1,22 +1,22 @@
 //! Routes writes. Each atomic write has one request id, and is retried for as long as the deadline
-//! allows. Operator calls are here too, because they also go to leaders.
+//! allows.
 
 use std::pin::pin;
 use std::time::Duration;
 
-use futures::FutureExt as _;
 use kontiki_types::txn::{Branch, Txn};
 use kontiki_types::{
-    CallError, NamespaceId, NodeId, PartitionId, PartitionMap, Reject, RequestId, SessionId,
-    Version, WriteReply, limits,
+    CallError, NamespaceId, PartitionId, PartitionMap, Reject, RequestId, SessionId, Version,
+    WriteReply, limits,
 };
 use tokio::time::{Instant, timeout_at};
 
 use super::gateway::HEAD_START;
+use super::locate::locate_key;
 use super::session::{Ticket, reply_bytes};
 use super::{Aim, Call, Failure, Location, Next, Router, Target};
-use crate::endpoint::Answer;
-use crate::endpoint::cluster_change::{ClusterChange, Joined};
+use crate::endpoint::EndpointExt as _;
+use crate::endpoint::request::OpenSession;
 
 /// A multi-partition write gets this multiple of the usual extra time for replication
 /// (`limits::replication_allowance`). Such a write's data is transferred twice, to the partitions'
@@ -105,12 +105,8 @@ impl Router {
             // Send the write. If it spans partitions, the target coordinates a two-phase commit.
             txn.write.epoch = target.route.epoch;
             txn.write.request = request.or_else(|| ticket.as_ref().map(Ticket::request_id));
-            let send = |time| match others.is_empty() {
-                true => target.endpoint.commit(target.route, txn.clone(), time),
-                false => {
-                    target.endpoint.commit_among(target.route, txn.clone(), others.clone(), time)
-                }
-            };
+            let send =
+                |time| target.endpoint.commit(target.route, txn.clone(), others.clone(), time);
             let attempted = self.attempt(call, &target, Aim::Leader, true, send).await;
 
             // The inner error says how to retry. After an outer error, the same request is not sent
@@ -175,7 +171,7 @@ impl Router {
                     target.node
                 )));
             }
-            let opened = target.endpoint.open_session(target.route, time);
+            let opened = target.endpoint.send(OpenSession { route: target.route }, time);
             self.await_leader(call, target, Instant::now(), time, opened, false).await.flatten()
         };
 
@@ -253,111 +249,13 @@ impl Router {
         key: &[u8],
         mut call: Call,
     ) -> Result<(PartitionId, SessionId), CallError> {
-        let open = |target: &Target, (), time| target.endpoint.open_session(target.route, time);
+        let open = |target: &Target, (), time| {
+            target.endpoint.send(OpenSession { route: target.route }, time)
+        };
         let opened = self.perform(&mut call, Aim::Leader, |map| locate_key(map, key), open).await;
         let (partition, session) = opened.map_err(Failure::into_call)?;
         self.note_version(session.opened);
         Ok((partition, session))
-    }
-
-    /// Transfers the leadership of a partition for an operator. A leader that is asked to transfer
-    /// to itself reports that it was requested, so the call is repeated at the new leader.
-    pub(crate) async fn transfer_leader(
-        &self,
-        partition: PartitionId,
-        to: NodeId,
-        mut call: Call,
-    ) -> Result<(), CallError> {
-        let transfer =
-            |target: &Target, (), time| target.endpoint.transfer_leader(partition, to, time);
-        let moved = self
-            .perform(&mut call, Aim::Leader, |map| locate_partition(map, partition), transfer)
-            .await;
-        moved.map_err(Failure::into_call)?;
-        self.map.set_leader(partition, to);
-
-        // The transfer has succeeded even if the new leader fails right afterwards.
-        let kept = self
-            .perform(&mut call, Aim::Leader, |map| locate_partition(map, partition), transfer)
-            .await;
-        if let Err(error) = kept.map_err(Failure::into_call) {
-            tracing::warn!(
-                %partition,
-                %to,
-                %error,
-                "the new leader did not confirm the transfer, so placement may undo it"
-            );
-        }
-        Ok(())
-    }
-
-    /// Transfers the leadership of a partition for the placement driver. It never asks `to`, which
-    /// would take that for a request of an operator.
-    pub(crate) async fn place_leader(
-        &self,
-        partition: PartitionId,
-        from: NodeId,
-        to: NodeId,
-        call: Call,
-    ) -> Result<(), CallError> {
-        let map = self.map_with(from, &call).await;
-        self.ask_node(
-            &map,
-            from,
-            &call,
-            |endpoint, time| endpoint.transfer_leader(partition, to, time),
-            |()| from,
-        )
-        .await?;
-        self.map.set_leader(partition, to);
-        Ok(())
-    }
-
-    /// Changes the nodes of the cluster, or the replicas of a partition.
-    pub(crate) async fn change_cluster(
-        &self,
-        change: ClusterChange,
-        mut call: Call,
-    ) -> Result<Option<Joined>, CallError> {
-        // A cluster rises to the floor only once its dead members are removed.
-        call.works_below_floor = true;
-        let partition = change.partition();
-        let send = |target: &Target, (), time| {
-            final_refusal(target.endpoint.change_cluster(change.clone(), time))
-        };
-        let answer = self
-            .perform(&mut call, Aim::Leader, |map| locate_partition(map, partition), send)
-            .await;
-        Ok(answer.map_err(Failure::into_call)?.1?)
-    }
-}
-
-/// Turns a rejection into a final result, even a rejection that the router would retry for a write.
-/// The caller based its request on an earlier state of the cluster, and has to decide again.
-pub(super) fn final_refusal<T: 'static>(answer: Answer<T>) -> Answer<Result<T, Reject>> {
-    let settled = answer.map(|answer| match answer {
-        Err(CallError::Reject(reject)) if !matches!(reject, Reject::OtherCluster { .. }) => {
-            Ok(Err(reject))
-        }
-        answer => answer.map(Ok),
-    });
-    settled.boxed()
-}
-
-pub(super) fn locate_key(map: &PartitionMap, key: &[u8]) -> Location<()> {
-    match map.index_of(key) {
-        Some(at) => Location::At(at, ()),
-        None => Location::Nowhere,
-    }
-}
-
-pub(super) fn locate_partition(map: &PartitionMap, partition: PartitionId) -> Location<()> {
-    match map.partitions.iter().position(|descriptor| descriptor.id == partition) {
-        Some(at) => Location::At(at, ()),
-        None if map.partitions.is_empty() => Location::Nowhere,
-        None => Location::Across(Reject::invalid(format!(
-            "partition {partition} is not on the map; `partitions` lists those that are"
-        ))),
     }
 }
 

@@ -10,7 +10,8 @@ use kontiki_types::{CallError, NodeId, PartitionId, Read, ReadLevel, Reject, Ret
 use super::fake::{Cluster, Fault};
 use super::options;
 use super::wire::{LinkState, Pipes, TIME, connect, the_write};
-use crate::endpoint::Endpoint;
+use crate::endpoint::request::GetMap;
+use crate::endpoint::{Endpoint as _, EndpointExt as _};
 use crate::{Client, Remote, WriteBatch};
 
 /// Runs concurrent puts from the given number of callers, with keys spread over the partitions.
@@ -57,7 +58,7 @@ async fn calls_in_company_are_packed_and_a_lone_one_uses_the_stream_too() {
 /// Returns an endpoint with an open stream, which it opens by making concurrent calls.
 async fn in_company(pipes: &std::sync::Arc<Pipes>) -> Remote {
     let remote = Remote::new("node-1:7601", pipes.dial(), &options()).expect("an address");
-    remote.map(TIME).await.expect("it names its cluster");
+    remote.send(GetMap, TIME).await.expect("it names its cluster");
     let (route, _) = the_write();
     while pipes.streams.calls.load(Ordering::SeqCst) == 0 {
         let read = || remote.read(route, ReadLevel::Linearizable, Read::Clock, TIME);
@@ -78,7 +79,8 @@ async fn a_broken_stream_leaves_writes_in_doubt_and_reads_not() {
 
     // The first write may be sent as a unary call instead of on the stream. Either way, the write
     // fails when the connection breaks.
-    let writing = [0; 2].map(|_| tokio::spawn(remote.write(route, write.clone(), TIME)));
+    let writing =
+        [0; 2].map(|_| tokio::spawn(remote.commit(route, write.clone().into(), Vec::new(), TIME)));
     cluster.until(|cluster| cluster.writes_asked().len() == 2).await;
     let streamed = pipes.streams.calls.load(Ordering::SeqCst);
     let reading = tokio::spawn(remote.read(route, ReadLevel::Linearizable, Read::Clock, TIME));
@@ -98,7 +100,7 @@ async fn a_broken_stream_leaves_writes_in_doubt_and_reads_not() {
 
     // The connection is reestablished, and so is the stream.
     tokio::time::advance(options().breaker_open).await;
-    remote.map(TIME).await.expect("connects again");
+    remote.send(GetMap, TIME).await.expect("connects again");
     pipes.streams.calls.store(0, Ordering::SeqCst);
 
     let read = || remote.read(route, ReadLevel::Linearizable, Read::Clock, TIME);
@@ -117,7 +119,9 @@ async fn silence_on_a_stream_ends_each_call_in_its_time() {
     cluster.state().faults.extend([Fault::Hang, Fault::Hang, Fault::Hang]);
     let start = tokio::time::Instant::now();
     let time = Duration::from_millis(300);
-    for result in join_all([0; 3].map(|_| remote.write(route, write.clone(), time))).await {
+    for result in
+        join_all([0; 3].map(|_| remote.commit(route, write.clone().into(), Vec::new(), time))).await
+    {
         let error = result.expect_err("no answer");
         assert!(matches!(error, CallError::Ambiguous(_)), "{error}");
     }

@@ -12,7 +12,8 @@ use tokio::time::{Instant, sleep, timeout};
 use super::fake::{Cluster, Fault, NODES, addr};
 use super::options;
 use super::wire::{LinkState, Pipes, TIME, connect, the_write};
-use crate::endpoint::{Contact, Endpoint};
+use crate::endpoint::request::GetMap;
+use crate::endpoint::{Contact, Endpoint as _, EndpointExt as _};
 use crate::{Client, ClientOptions, Remote, ScanOptions, WriteBatch};
 
 const TUNNEL: &str = "localhost:7601";
@@ -193,10 +194,10 @@ async fn a_slow_answer_is_no_silence() {
     let cluster = Cluster::new(&[]);
     let pipes = Pipes::new(&cluster);
     let remote = Remote::new(&addr(NodeId(1)), pipes.dial(), &options()).expect("an address");
-    remote.map(TIME).await.expect("connected");
+    remote.send(GetMap, TIME).await.expect("connected");
     let (route, write) = the_write();
     cluster.state().faults.push_back(Fault::Hang);
-    remote.write(route, write, TIME).await.expect_err("no answer in time");
+    remote.commit(route, write.into(), Vec::new(), TIME).await.expect_err("no answer in time");
     assert_eq!(remote.contact(), Contact::Answers, "its connection is alive");
 }
 

@@ -38,7 +38,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::fake::{Cluster, NODES, Node, addr, internal, node_at};
 use super::options;
-use crate::endpoint::Endpoint;
+use crate::endpoint::request::{AdvanceClock, GetMap, GetStatus, OpenSession, TransferLeader};
+use crate::endpoint::{Endpoint as _, EndpointExt as _};
 use crate::{Client, ClientOptions, Dial, Io, Remote, ScanOptions, WriteBatch};
 
 /// One node's gRPC services. They handle only calls that name their partition, because a client
@@ -226,8 +227,11 @@ impl Kv for Service {
     ) -> Result<Response<v1::WriteResponse>, Status> {
         let asked = convert::write_of(request.into_inner()).map_err(refused)?;
         let route = asked.route.expect("routed");
-        let reply =
-            self.node.write(route, asked.body, TIME).await.map_err(|error| to_status(&error))?;
+        let (_, reply) = self
+            .node
+            .commit(route, asked.body.into(), Vec::new(), TIME)
+            .await
+            .map_err(|error| to_status(&error))?;
         convert::write_response(self.from(route), &reply).map(Response::new).map_err(refused)
     }
     async fn open_session(
@@ -236,7 +240,7 @@ impl Kv for Service {
     ) -> Result<Response<v1::OpenSessionResponse>, Status> {
         let route = convert::route_from(request.into_inner().route.expect("routed"));
         let session =
-            self.node.open_session(route, TIME).await.map_err(|error| to_status(&error))?;
+            self.node.send(OpenSession { route }, TIME).await.map_err(|error| to_status(&error))?;
         Ok(Response::new(convert::open_session_response(self.from(route), session)))
     }
     async fn clock(
@@ -251,7 +255,7 @@ impl Kv for Service {
         let route = convert::route_from(request.route.expect("routed"));
         let clock = self
             .node
-            .advance_clock(route, Version(request.advance_to), TIME)
+            .send(AdvanceClock { route, to: Version(request.advance_to) }, TIME)
             .await
             .map_err(|error| to_status(&error))?;
         Ok(Response::new(convert::clock_response(self.from(route), clock, 0)))
@@ -286,7 +290,7 @@ impl ClusterApi for Service {
         &self,
         _: Request<v1::StatusRequest>,
     ) -> Result<Response<v1::StatusResponse>, Status> {
-        let status = self.node.status(TIME).await.map_err(|error| to_status(&error))?;
+        let status = self.node.send(GetStatus, TIME).await.map_err(|error| to_status(&error))?;
         Ok(Response::new(v1::StatusResponse { status: Some((&status).into()) }))
     }
     async fn nodes(
@@ -299,7 +303,7 @@ impl ClusterApi for Service {
         &self,
         _: Request<v1::PartitionsRequest>,
     ) -> Result<Response<v1::PartitionsResponse>, Status> {
-        let map = self.node.map(TIME).await.map_err(|error| to_status(&error))?;
+        let map = self.node.send(GetMap, TIME).await.map_err(|error| to_status(&error))?;
         let mut response = Response::new(convert::partitions_response(&map, &BTreeMap::new()));
         let cluster = ClusterId::default().to_string().parse().expect("a UUID is text");
         response.metadata_mut().insert(CLUSTER_METADATA, cluster);
@@ -310,8 +314,13 @@ impl ClusterApi for Service {
         request: Request<v1::TransferLeaderRequest>,
     ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
         let v1::TransferLeaderRequest { partition_id, to_node_id, .. } = request.into_inner();
-        let moved =
-            self.node.transfer_leader(PartitionId(partition_id), NodeId(to_node_id), TIME).await;
+        let moved = self
+            .node
+            .send(
+                TransferLeader { partition: PartitionId(partition_id), to: NodeId(to_node_id) },
+                TIME,
+            )
+            .await;
         moved
             .map(|()| Response::new(v1::TransferLeaderResponse {}))
             .map_err(|error| to_status(&error))
@@ -603,7 +612,10 @@ async fn what_was_never_sent_is_not_in_doubt_and_the_breaker_saves_the_dials() {
     let remote = Remote::new("node-1:7601", pipes.dial(), &options).expect("an address");
     let (route, write) = the_write();
     for round in 0..20 {
-        let error = remote.write(route, write.clone(), TIME).await.expect_err("refused");
+        let error = remote
+            .commit(route, write.clone().into(), Vec::new(), TIME)
+            .await
+            .expect_err("refused");
         assert!(matches!(error, CallError::Retry(Retry::Unavailable { .. })), "{round}: {error}");
         assert!(error.to_string().contains("node-1:7601"), "{error}");
         assert!(
@@ -615,7 +627,7 @@ async fn what_was_never_sent_is_not_in_doubt_and_the_breaker_saves_the_dials() {
     assert!(!remote.is_reachable());
     *pipes.line.lock() = LinkState::Works;
     tokio::time::advance(options.breaker_open).await;
-    remote.map(TIME).await.expect("the probe goes through");
+    remote.send(GetMap, TIME).await.expect("the probe goes through");
     assert!(remote.is_reachable());
 }
 
@@ -627,8 +639,10 @@ async fn silence_and_broken_connections_leave_a_write_in_doubt_and_a_read_not() 
     let remote = Remote::new("node-1:7601", pipes.dial(), &options()).expect("an address");
     let (route, write) = the_write();
     let start = Instant::now();
-    let error =
-        remote.write(route, write.clone(), Duration::from_millis(400)).await.expect_err("silence");
+    let error = remote
+        .commit(route, write.clone().into(), Vec::new(), Duration::from_millis(400))
+        .await
+        .expect_err("silence");
     assert!(matches!(error, CallError::Ambiguous(_)), "{error}");
     assert!(start.elapsed() <= Duration::from_millis(500), "{:?}", start.elapsed());
     let error = remote
@@ -637,22 +651,24 @@ async fn silence_and_broken_connections_leave_a_write_in_doubt_and_a_read_not() 
         .expect_err("silence");
     assert!(matches!(error, CallError::Retry(Retry::Unavailable { .. })), "{error}");
     // Pings go unanswered, so the connection is closed long before the call's timeout.
-    let error =
-        remote.write(route, write.clone(), Duration::from_secs(60)).await.expect_err("dead");
+    let error = remote
+        .commit(route, write.clone().into(), Vec::new(), Duration::from_secs(60))
+        .await
+        .expect_err("dead");
     assert!(matches!(error, CallError::Ambiguous(_)), "{error}");
     assert!(start.elapsed() < Duration::from_secs(10), "{:?}", start.elapsed());
 
     *pipes.line.lock() = LinkState::Works;
     let remote = Remote::new("node-1:7601", pipes.dial(), &options()).expect("an address");
-    remote.map(TIME).await.expect("connected");
+    remote.send(GetMap, TIME).await.expect("connected");
     cluster.state().faults.push_back(super::fake::Fault::Hang);
     cluster.state().partitions.get_mut(&PartitionId(2)).expect("there").leader = Some(NodeId(1));
-    let writing = tokio::spawn(remote.write(route, write, TIME));
+    let writing = tokio::spawn(remote.commit(route, write.into(), Vec::new(), TIME));
     cluster.until(|cluster| !cluster.writes_asked().is_empty()).await;
     pipes.break_all();
     let error = writing.await.expect("no panic").expect_err("broken");
     assert!(matches!(error, CallError::Ambiguous(_)), "{error}");
-    remote.map(TIME).await.expect("connects again");
+    remote.send(GetMap, TIME).await.expect("connects again");
 }
 
 #[tokio::test(start_paused = true)]

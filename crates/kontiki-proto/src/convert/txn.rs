@@ -12,7 +12,7 @@ use crate::v1;
 
 /// Converts and checks the turn of a read.
 pub fn turn(turn: v1::Turn) -> Result<TurnRequest, Reject> {
-    let v1::Turn { transaction, run, age_us, contended, holds_others, ends } = turn;
+    let v1::Turn { transaction, run, age_us, contended, holds_others, ends: _ } = turn;
     limits::at_most("contended keys of one read", contended.len(), TURNS_MAX)?;
     Ok(TurnRequest {
         transaction,
@@ -20,20 +20,19 @@ pub fn turn(turn: v1::Turn) -> Result<TurnRequest, Reject> {
         age: Duration::from_micros(age_us),
         contended,
         holds_others,
-        ends,
     })
 }
 
 /// Converts a turn to protobuf.
 pub fn turn_to(turn: TurnRequest) -> v1::Turn {
-    let TurnRequest { transaction, run, age, contended, holds_others, ends } = turn;
+    let TurnRequest { transaction, run, age, contended, holds_others } = turn;
     v1::Turn {
         transaction,
         run,
         age_us: age.as_micros().try_into().unwrap_or(u64::MAX),
         contended,
         holds_others,
-        ends,
+        ends: false,
     }
 }
 

@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use kontiki_client::{Answers, NodeRequest, NodeResponse};
+use kontiki_client::Answers;
 use kontiki_raft::Group;
 use kontiki_storage::system::access::read_audit;
 use kontiki_types::access::{AuditRow, Fingerprint, Need, Users};
 use kontiki_types::limits::USER_CLOCK_AHEAD_MS_MAX;
+use kontiki_types::logins::Logins;
 use kontiki_types::{CallError, NodeId, PartitionId, Reject, Retry, Version};
 use tokio::time::timeout;
 
 use super::Local;
-use crate::cluster::access::access_change;
 use crate::cluster::members::changes;
 use crate::cluster::system::system_write;
 
@@ -122,24 +122,11 @@ impl Local {
         Ok(self.this.access.policy().rules().head.revoked.clone())
     }
 
-    /// Serves a request about etcd's accounts and roles.
-    pub(super) async fn answer_logins(
-        self,
-        request: NodeRequest,
-        within: Duration,
-    ) -> Result<NodeResponse, CallError> {
-        let Self { this, origin, .. } = &self;
-        if let NodeRequest::ChangeLogins(change, after) = &request {
-            let changing = access_change::change_logins(this, origin, change, *after);
-            return self
-                .bounded("change_access", within, changing, CallError::ambiguous)
-                .await
-                .map(NodeResponse::ChangeLogins);
-        }
-        self.bounded("users", within, system_write::newest(this), CallError::unavailable).await?;
+    pub(super) async fn logins_now(&self) -> Result<Logins, CallError> {
+        let Self { this, origin, .. } = self;
+        system_write::newest(this).await?;
         self.authorize("Access/Logins", Need::Known)?;
-        let shown = this.access.policy().logins().shown(this.authorizer.may(origin, Need::Admin));
-        Ok(NodeResponse::Logins(Box::new(shown)))
+        Ok(this.access.policy().logins().shown(this.authorizer.may(origin, Need::Admin)))
     }
 
     pub(super) async fn rules_kept(&self, version: u64) -> Result<(), CallError> {

@@ -8,9 +8,8 @@ use std::time::Duration;
 use futures::{FutureExt as _, TryFutureExt as _};
 use kontiki_client::{Answer, Endpoint as _};
 use kontiki_types::command::Route;
-use kontiki_types::read::ReadData;
 use kontiki_types::txn::{TURNS_MAX, TurnRequest, turn_keys};
-use kontiki_types::{CallError, Read, ReadLevel, ReadReply, Token, Version, limits};
+use kontiki_types::{Bytes, CallError, Read, ReadLevel, ReadReply, Token, limits};
 use tokio::time::Instant;
 
 use super::Local;
@@ -32,10 +31,6 @@ impl Local {
         turn: TurnRequest,
         timeout: Duration,
     ) -> Answer<InTurn> {
-        if turn.ends {
-            return std::future::ready(self.end_turns(route, &read, &turn)).boxed();
-        }
-
         let keys = turn_keys(&read);
         let turns = self.this.transactions.turns();
         turns.note_read(&turn);
@@ -56,20 +51,18 @@ impl Local {
         self.this.replicas.get(route.partition).is_some_and(|group| group.is_leader())
     }
 
-    fn end_turns(
+    pub(super) fn end_turns(
         &self,
         route: Route,
-        read: &Read,
+        keys: Vec<Bytes>,
         turn: &TurnRequest,
-    ) -> Result<InTurn, CallError> {
-        self.authorize_read("read", route, read)?;
-        for key in turn_keys(read).iter().take(TURNS_MAX) {
+    ) -> Result<(), CallError> {
+        let read = Read::Get { keys };
+        self.authorize_read("read", route, &read)?;
+        for key in turn_keys(&read).iter().take(TURNS_MAX) {
             self.this.transactions.turns().give_up(key, turn.transaction, turn.run);
         }
-        Ok((
-            ReadReply { clock: Version::ZERO, age_ms: 0, data: ReadData::Values(Vec::new()) },
-            Vec::new(),
-        ))
+        Ok(())
     }
 
     /// Authorizes a read, and returns a token that satisfies its level and needs no further wait.

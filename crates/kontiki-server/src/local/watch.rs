@@ -1,5 +1,6 @@
 //! The calls of [`Local`] that stream changes to keys and to the map.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
@@ -23,13 +24,8 @@ impl Local {
         history_queue: HistoryQueue,
         within: Duration,
     ) -> Result<Answers<Delivery>, CallError> {
-        self.bounded(
-            "watch",
-            within,
-            self.watch_now(route, asked, history_queue),
-            CallError::unavailable,
-        )
-        .await
+        let work = pin!(self.watch_now(route, asked, history_queue));
+        self.serve("watch", None, within, work, CallError::unavailable).await
     }
 
     async fn watch_now(

@@ -2,7 +2,11 @@
 
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
-use kontiki_client::{Endpoint as _, NodeRequest, NodeResponse};
+use kontiki_client::EndpointExt as _;
+use kontiki_client::request::{
+    AwaitRules, ChangeAccess, ChangeLogins, CheckWrite, GetLogins, GetRefusals, GetRevokedKeys,
+    GetUsers, ReadAudit,
+};
 use kontiki_proto::v1;
 use kontiki_proto::v1::access_server::Access;
 use kontiki_types::logins::LoginChange;
@@ -11,8 +15,6 @@ use tonic::{Request, Response, Status};
 
 use super::implement::implement;
 use super::{NodeService, administering, client_failed, counted, failed, space_of};
-
-const MIXED_UP: &str = "the response type does not match the request";
 
 implement!(
     #[async_trait]
@@ -24,14 +26,8 @@ implement!(
             request: Request<v1::UsersRequest>,
         ) -> Result<Response<v1::UsersResponse>, Status> {
             let (local, time, v1::UsersRequest { without_users, local_only }) = self.open(request);
-            let mut users = if local_only {
-                local.users(!without_users, time).await.map_err(failed)
-            } else {
-                administering(&self.client, &local, time).users().await.map_err(client_failed)
-            };
-            if without_users && let Ok(all) = &mut users {
-                all.users.clear();
-            }
+            let users =
+                self.ask(&local, GetUsers { with_users: !without_users }, local_only, time).await;
             counted(&self.local, "Access/Users", users.map(Into::into))
         }
 
@@ -40,14 +36,7 @@ implement!(
             request: Request<v1::RevokedKeysRequest>,
         ) -> Result<Response<v1::RevokedKeysResponse>, Status> {
             let (local, time, v1::RevokedKeysRequest { local_only }) = self.open(request);
-            let revoked = if local_only {
-                local.revoked_node_keys(time).await.map_err(failed)
-            } else {
-                administering(&self.client, &local, time)
-                    .revoked_node_keys()
-                    .await
-                    .map_err(client_failed)
-            };
+            let revoked = self.ask(&local, GetRevokedKeys, local_only, time).await;
             counted(&self.local, "Access/RevokedKeys", revoked.map(Into::into))
         }
 
@@ -59,7 +48,7 @@ implement!(
             let changed = match (message.after_version, message.try_into()) {
                 (_, Err(reject)) => Err(failed(reject)),
                 (Some(after), Ok(change)) => local
-                    .change_access(change, after, time)
+                    .send(ChangeAccess { change, after }, time)
                     .await
                     .map(|version| (version, vec![]))
                     .map_err(failed),
@@ -85,7 +74,7 @@ implement!(
             request: Request<v1::AwaitRulesRequest>,
         ) -> Result<Response<v1::AwaitRulesResponse>, Status> {
             let (local, time, message) = self.open(request);
-            let kept = local.await_rules(message.version, time).await;
+            let kept = local.send(AwaitRules { version: message.version }, time).await;
             counted(
                 &self.local,
                 "Access/AwaitRules",
@@ -101,7 +90,7 @@ implement!(
             let allowed = async {
                 let range = space_of(&local, &mut message)?.range(&message.start, &message.end);
                 limits::check_range(&range)?;
-                local.check_write(range, time).await
+                local.send(CheckWrite { range }, time).await
             };
             counted(
                 &self.local,
@@ -118,7 +107,7 @@ implement!(
             counted(
                 &self.local,
                 "Access/Refusals",
-                local.refusals(time).await.map(Into::into).map_err(failed),
+                local.send(GetRefusals, time).await.map(Into::into).map_err(failed),
             )
         }
 
@@ -127,15 +116,9 @@ implement!(
             request: Request<v1::LoginsRequest>,
         ) -> Result<Response<v1::LoginsResponse>, Status> {
             let (local, time, _) = self.open(request);
-            let logins = local.handle(NodeRequest::Logins, time).await.map_err(failed).and_then(
-                |response| match response {
-                    NodeResponse::Logins(logins) => {
-                        Ok(v1::LoginsResponse { logins: encoding::encode(&logins).into() })
-                    }
-                    _ => Err(Status::internal(MIXED_UP)),
-                },
-            );
-            counted(&self.local, "Access/Logins", logins)
+            let logins = local.send(GetLogins, time).await.map_err(failed);
+            let response = |logins| v1::LoginsResponse { logins: encoding::encode(&logins).into() };
+            counted(&self.local, "Access/Logins", logins.map(response))
         }
 
         async fn change_logins(
@@ -146,20 +129,16 @@ implement!(
                 self.open(request);
             let changed = match encoding::decode::<LoginChange>(&change) {
                 Ok(change) => local
-                    .handle(NodeRequest::ChangeLogins(Box::new(change), after_version), time)
+                    .send(ChangeLogins { change, after: after_version }, time)
                     .await
                     .map_err(failed),
                 Err(error) => Err(failed(Reject::invalid(format!(
                     "the change cannot be read: {error}; use etcd's Auth service"
                 )))),
             };
-            let response = changed.and_then(|response| match response {
-                NodeResponse::ChangeLogins(version) => {
-                    Ok(v1::ChangeAccessResponse { version, unconfirmed_node_ids: Vec::new() })
-                }
-                _ => Err(Status::internal(MIXED_UP)),
-            });
-            counted(&self.local, "Access/ChangeLogins", response)
+            let response =
+                |version| v1::ChangeAccessResponse { version, unconfirmed_node_ids: Vec::new() };
+            counted(&self.local, "Access/ChangeLogins", changed.map(response))
         }
 
         async fn audit(
@@ -169,7 +148,7 @@ implement!(
             let (local, time, v1::AuditRequest { after, follow, local_only }) = self.open(request);
             let rows = if local_only {
                 local
-                    .audit(after, follow, time)
+                    .send(ReadAudit { after, follow }, time)
                     .await
                     .map(|rows| rows.map_err(failed).boxed())
                     .map_err(failed)

@@ -1,17 +1,16 @@
 //! `kontiki.v1.Cluster`: the map, the status of nodes, and administrative changes.
 
-use std::time::Duration;
-
-use kontiki_client::{ClusterChange, Endpoint as _, Join, Joined, NodeRequest, NodeResponse};
-use kontiki_proto::v1;
+use kontiki_client::request::{
+    ChangeCluster, GetReplication, ListReadmissions, Readmit, SetReplicas, TransferLeader,
+};
+use kontiki_client::{ClusterChange, EndpointExt as _, Join};
 use kontiki_proto::v1::cluster_server::Cluster;
-use kontiki_proto::{CLUSTER_METADATA, convert};
+use kontiki_proto::{CLUSTER_METADATA, convert, v1};
 use kontiki_types::{NodeId, PartitionId, Reject, ReplicaId};
 use tonic::{Request, Response, Status};
 
 use super::implement::implement;
 use super::{NodeService, administering, client_failed, counted, failed, origin};
-use crate::local::Local;
 use crate::state::status;
 
 impl NodeService {
@@ -24,56 +23,13 @@ impl NodeService {
         let partition = PartitionId(partition_id);
         let to = NodeId(to_node_id);
         if local_only {
-            local.transfer_leader(partition, to, time).await.map_err(failed)?;
+            local.send(TransferLeader { partition, to }, time).await.map_err(failed)?;
         } else {
             let done =
                 administering(&self.client, &local, time).transfer_leader(partition, to).await;
             done.map_err(client_failed)?;
         }
         Ok(v1::TransferLeaderResponse {})
-    }
-
-    /// Executes a cluster change on this node, or forwards it to the node that decides it.
-    async fn change_cluster(
-        &self,
-        local: Local,
-        change: ClusterChange,
-        local_only: bool,
-        time: Duration,
-    ) -> Result<Option<Joined>, Status> {
-        if local_only {
-            return local.change_cluster(change, time).await.map_err(failed);
-        }
-        let client = administering(&self.client, &local, time);
-        let done = match change {
-            ClusterChange::Join(join) => client.join(join).await.map(Some),
-            ClusterChange::Replicas { partition, conf, add, remove } => {
-                client.change_replicas(partition, conf, add, remove).await.map(|()| None)
-            }
-            ClusterChange::Decommission(node) => client.decommission(node).await.map(|()| None),
-            ClusterChange::Remove { node, force } => {
-                client.remove_node(node, force).await.map(|()| None)
-            }
-        };
-        done.map_err(client_failed)
-    }
-
-    /// Serves a request about readmissions or replication factors on this node, or forwards it to
-    /// the node that decides it.
-    async fn ask(
-        &self,
-        local: Local,
-        request: NodeRequest,
-        local_only: bool,
-        time: Duration,
-    ) -> Result<NodeResponse, Status> {
-        if local_only {
-            return local.handle(request, time).await.map_err(failed);
-        }
-        administering(&self.client, &local, time)
-            .ask_membership(request)
-            .await
-            .map_err(client_failed)
     }
 
     async fn take_in(&self, request: Request<v1::JoinRequest>) -> Result<v1::JoinResponse, Status> {
@@ -109,8 +65,8 @@ impl NodeService {
             former: former_node_id.map(NodeId),
             level: known_level.into(),
         };
-        let joined =
-            self.change_cluster(local, ClusterChange::Join(join), local_only, time).await?;
+        let change = ClusterChange::Join(join);
+        let joined = self.ask(&local, ChangeCluster { change }, local_only, time).await?;
         let joined =
             joined.ok_or_else(|| Status::internal("the response to a join has no node id"))?;
         Ok(joined.into())
@@ -201,7 +157,7 @@ implement!(
                 add: add_node_ids.into_iter().map(NodeId).collect(),
                 remove: remove_replica_ids.into_iter().map(ReplicaId).collect(),
             };
-            let done = self.change_cluster(local, change, local_only, time).await;
+            let done = self.ask(&local, ChangeCluster { change }, local_only, time).await;
             counted(
                 &self.local,
                 "Cluster/ChangeReplicas",
@@ -215,7 +171,7 @@ implement!(
         ) -> Result<Response<v1::DecommissionResponse>, Status> {
             let (local, time, v1::DecommissionRequest { node_id, local_only }) = self.open(request);
             let change = ClusterChange::Decommission(NodeId(node_id));
-            let done = self.change_cluster(local, change, local_only, time).await;
+            let done = self.ask(&local, ChangeCluster { change }, local_only, time).await;
             counted(&self.local, "Cluster/Decommission", done.map(|_| v1::DecommissionResponse {}))
         }
 
@@ -226,7 +182,7 @@ implement!(
             let (local, time, v1::RemoveNodeRequest { node_id, local_only, force }) =
                 self.open(request);
             let change = ClusterChange::Remove { node: NodeId(node_id), force };
-            let done = self.change_cluster(local, change, local_only, time).await;
+            let done = self.ask(&local, ChangeCluster { change }, local_only, time).await;
             counted(&self.local, "Cluster/RemoveNode", done.map(|_| v1::RemoveNodeResponse {}))
         }
 
@@ -235,7 +191,7 @@ implement!(
             request: Request<v1::ReadmitRequest>,
         ) -> Result<Response<v1::ReadmitResponse>, Status> {
             let (local, time, v1::ReadmitRequest { addr, local_only }) = self.open(request);
-            let done = self.ask(local, NodeRequest::Readmit(addr), local_only, time).await;
+            let done = self.ask(&local, Readmit { addr }, local_only, time).await;
             counted(&self.local, "Cluster/Readmit", done.map(|_| v1::ReadmitResponse {}))
         }
 
@@ -244,11 +200,8 @@ implement!(
             request: Request<v1::ReadmissionsRequest>,
         ) -> Result<Response<v1::ReadmissionsResponse>, Status> {
             let (local, time, message) = self.open(request);
-            let answer = self.ask(local, NodeRequest::Readmissions, message.local_only, time).await;
-            let response = answer.and_then(|answer| match answer {
-                NodeResponse::Readmissions(addrs) => Ok(v1::ReadmissionsResponse { addrs }),
-                _ => Err(mixed_up()),
-            });
+            let answer = self.ask(&local, ListReadmissions, message.local_only, time).await;
+            let response = answer.map(|addrs| v1::ReadmissionsResponse { addrs });
             counted(&self.local, "Cluster/Readmissions", response)
         }
 
@@ -257,17 +210,14 @@ implement!(
             request: Request<v1::ReplicationRequest>,
         ) -> Result<Response<v1::ReplicationResponse>, Status> {
             let (local, time, message) = self.open(request);
-            let answer = self.ask(local, NodeRequest::Replication, message.local_only, time).await;
-            let response = answer.and_then(|answer| match answer {
-                NodeResponse::Replication(factors) => Ok(v1::ReplicationResponse {
-                    replicas: factors.cluster,
-                    namespaces: factors
-                        .namespaces
-                        .into_iter()
-                        .map(|(id, replicas)| (id.0, replicas))
-                        .collect(),
-                }),
-                _ => Err(mixed_up()),
+            let answer = self.ask(&local, GetReplication, message.local_only, time).await;
+            let response = answer.map(|factors| v1::ReplicationResponse {
+                replicas: factors.cluster,
+                namespaces: factors
+                    .namespaces
+                    .into_iter()
+                    .map(|(id, replicas)| (id.0, replicas))
+                    .collect(),
             });
             counted(&self.local, "Cluster/Replication", response)
         }
@@ -285,14 +235,9 @@ implement!(
             } else {
                 let namespace = (!namespace.is_empty()).then_some(namespace);
                 let replicas = (!inherit).then_some(replicas);
-                self.ask(local, NodeRequest::SetReplicas { namespace, replicas }, local_only, time)
-                    .await
+                self.ask(&local, SetReplicas { namespace, replicas }, local_only, time).await
             };
             counted(&self.local, "Cluster/SetReplicas", done.map(|_| v1::SetReplicasResponse {}))
         }
     }
 );
-
-fn mixed_up() -> Status {
-    Status::internal("the response does not match the request")
-}

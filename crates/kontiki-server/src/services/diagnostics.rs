@@ -6,11 +6,12 @@ use std::convert::Infallible;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::HeaderMap;
-use kontiki_client::Endpoint as _;
+use kontiki_client::EndpointExt as _;
+use kontiki_client::request::{CheckPage, CheckSpan};
 use kontiki_proto::v1::diagnostics_server::Diagnostics;
 use kontiki_proto::{TRACEPARENT_METADATA, convert, v1};
-use kontiki_types::check::{CheckCall, CheckReply, PageRequest};
-use kontiki_types::{CallError, Fault, Reject, encoding};
+use kontiki_types::check::PageRequest;
+use kontiki_types::{Reject, encoding};
 use tonic::body::Body;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
@@ -19,27 +20,6 @@ use tracing::{Instrument as _, Span};
 use super::implement::implement;
 use super::{NodeService, counted, failed};
 use crate::state::status;
-
-impl NodeService {
-    /// Serves a call of a replica check. `response` converts the reply, and returns `None` for a
-    /// reply of another kind.
-    async fn check<M, T>(
-        &self,
-        method: &'static str,
-        request: Request<M>,
-        call: impl FnOnce(M) -> Result<CheckCall, Reject>,
-        response: impl FnOnce(CheckReply) -> Option<T>,
-    ) -> Result<Response<T>, Status> {
-        let (local, time, message) = self.open(request);
-        let serve = async {
-            let reply = local.check(call(message)?, time).await?;
-            response(reply).ok_or_else(|| {
-                CallError::from(Fault::Invariant(format!("{method} has the wrong kind of reply")))
-            })
-        };
-        counted(&self.local, method, serve.await.map_err(failed))
-    }
-}
 
 implement!(
     #[async_trait]
@@ -71,36 +51,36 @@ implement!(
             &self,
             request: Request<v1::CheckSpanRequest>,
         ) -> Result<Response<v1::CheckSpanResponse>, Status> {
-            let call = |v1::CheckSpanRequest { route, from, discard_diverged }| {
-                let route = route.ok_or_else(|| {
+            let (local, time, v1::CheckSpanRequest { route, from, discard_diverged }) =
+                self.open(request);
+            let span = async {
+                let route = route.map(convert::route_from).ok_or_else(|| {
                     Reject::invalid("the request has no route; take one from Cluster.Partitions")
                 })?;
-                Ok(CheckCall::Span { route: convert::route_from(route), from, discard_diverged })
+                local.send(CheckSpan { route, from, discard_diverged }, time).await
             };
-            let response =
-                |reply| if let CheckReply::Span(span) = reply { Some(span.into()) } else { None };
-            self.check("Diagnostics/CheckSpan", request, call, response).await
+            counted(
+                &self.local,
+                "Diagnostics/CheckSpan",
+                span.await.map(Into::into).map_err(failed),
+            )
         }
 
         async fn check_page(
             &self,
             request: Request<v1::CheckPageRequest>,
         ) -> Result<Response<v1::CheckPageResponse>, Status> {
-            let call = |wire: v1::CheckPageRequest| {
+            let (local, time, wire) = self.open(request);
+            let reply = async {
                 let mut page: PageRequest = encoding::decode(&wire.page).map_err(|error| {
                     Reject::invalid(format!("the page does not parse: {error}"))
                 })?;
                 page.stops = wire.stops;
                 page.releases = wire.releases;
-                Ok(CheckCall::Page(page))
+                local.send(CheckPage { page }, time).await
             };
-            let response = |reply| match reply {
-                CheckReply::Page(page) => {
-                    Some(v1::CheckPageResponse { reply: encoding::encode(&page).into() })
-                }
-                CheckReply::Span(_) => None,
-            };
-            self.check("Diagnostics/CheckPage", request, call, response).await
+            let response = |reply| v1::CheckPageResponse { reply: encoding::encode(&reply).into() };
+            counted(&self.local, "Diagnostics/CheckPage", reply.await.map(response).map_err(failed))
         }
     }
 );

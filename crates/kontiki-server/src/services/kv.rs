@@ -22,7 +22,8 @@ use std::time::Duration;
 
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt as _, Stream, StreamExt, TryFutureExt as _};
-use kontiki_client::{ChangesOptions, Client, Endpoint, ScanOptions};
+use kontiki_client::request::{AdvanceClock, ListTransactions, OpenSession};
+use kontiki_client::{ChangesOptions, Client, Endpoint as _, EndpointExt as _, ScanOptions};
 use kontiki_proto::convert::namespace::Namespaced;
 use kontiki_proto::convert::{self, Answerer, Space, header_with_token};
 use kontiki_proto::v1::kv_server::Kv;
@@ -115,7 +116,7 @@ impl KvService {
         to: Version,
         time: Duration,
     ) -> Result<Version, Status> {
-        self.local.advance_clock(route, to, time).await.map_err(failed)
+        self.local.send(AdvanceClock { route, to }, time).await.map_err(failed)
     }
 
     async fn write_here(
@@ -124,7 +125,7 @@ impl KvService {
         write: Write<Bytes>,
         time: Duration,
     ) -> Result<WriteReply, Status> {
-        Ok(self.local.commit(route, write.into(), time).await.map_err(failed)?.1)
+        Ok(self.local.commit(route, write.into(), Vec::new(), time).await.map_err(failed)?.1)
     }
 
     #[inline]
@@ -466,7 +467,7 @@ implement!(
             let kv = self.caller(&request);
             let time = time_for(&request);
             kv.counted("Kv/Transactions", async {
-                let listed = kv.local.transactions(time).await.map_err(failed)?;
+                let listed = kv.local.send(ListTransactions, time).await.map_err(failed)?;
                 Ok(v1::TransactionsResponse {
                     transactions: listed.into_iter().map(Into::into).collect(),
                 })
@@ -485,7 +486,8 @@ implement!(
                 let space = kv.space(&mut request)?;
                 if request.route.is_some() {
                     let route = route_of(request.route)?;
-                    let session = kv.local.open_session(route, time).await.map_err(failed)?;
+                    let session =
+                        kv.local.send(OpenSession { route }, time).await.map_err(failed)?;
                     return Ok(convert::open_session_response(kv.answerer(route), session));
                 }
                 let (client, _place) = kv.forward(space, time)?;

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use kontiki_client::{Client, Endpoint as _};
+use kontiki_client::request::{GetTtl, ListLeases, ListLifetimes, RenewLeases};
+use kontiki_client::{Client, EndpointExt as _};
 use kontiki_proto::convert::Space;
 use kontiki_proto::v1::leases_server::Leases;
 use kontiki_proto::{convert, v1};
@@ -53,7 +54,8 @@ implement!(
                     .collect();
                 match asked.route.map(convert::route_from) {
                     Some(route) => {
-                        local.renew(route, leases, asked.only_look, time).await.map_err(failed)
+                        let request = RenewLeases { route, leases, only_look: asked.only_look };
+                        local.send(request, time).await.map_err(failed)
                     }
                     None => {
                         self.forward(&local, space, time, async move |client| {
@@ -79,7 +81,8 @@ implement!(
             let page = match (space_of(&local, &mut asked), asked.route.map(convert::route_from)) {
                 (Err(error), _) => Err(failed(error)),
                 (Ok(space), Some(route)) => {
-                    local.leases_in(route, space.id(), listing, time).await.map_err(failed)
+                    let request = ListLeases { route, namespace: space.id(), listing };
+                    local.send(request, time).await.map_err(failed)
                 }
                 (Ok(space), None) => {
                     self.forward(&local, space, time, async move |client| {
@@ -104,9 +107,10 @@ implement!(
             let (local, time, mut asked) = self.open(request);
             let ttl = match (space_of(&local, &mut asked), asked.route.map(convert::route_from)) {
                 (Err(error), _) => Err(failed(error)),
-                (Ok(space), Some(route)) => {
-                    local.key_ttl(route, space.key(&asked.key), time).await.map_err(failed)
-                }
+                (Ok(space), Some(route)) => local
+                    .send(GetTtl { route, key: space.key(&asked.key) }, time)
+                    .await
+                    .map_err(failed),
                 (Ok(space), None) => {
                     self.forward(&local, space, time, async move |client| {
                         client.ttl(asked.key).await
@@ -126,10 +130,13 @@ implement!(
             let v1::LifetimesRequest { start, end, version, route, .. } = asked;
             let page = match (space, route.map(convert::route_from)) {
                 (Err(error), _) => Err(failed(error)),
-                (Ok(space), Some(route)) => local
-                    .lifetimes(route, space.range(&start, &end), Version(version), time)
-                    .await
-                    .map_err(failed),
+                (Ok(space), Some(route)) => {
+                    let range = space.range(&start, &end);
+                    local
+                        .send(ListLifetimes { route, range, at: Version(version) }, time)
+                        .await
+                        .map_err(failed)
+                }
                 (Ok(space), None) => {
                     let page = async move |client: Client| {
                         client.lifetimes_page(&start, &end, Version(version)).await

@@ -24,7 +24,8 @@ mod watch;
 
 use std::time::Duration;
 
-use kontiki_client::Client;
+use kontiki_client::request::TypedRequest;
+use kontiki_client::{Client, EndpointExt as _};
 use kontiki_proto::convert::Space;
 use kontiki_proto::convert::namespace::Namespaced;
 use kontiki_proto::{ATTEMPT_METADATA, CLUSTER_METADATA, error};
@@ -60,6 +61,22 @@ impl NodeService {
             time_for(&request),
             request.into_inner(),
         )
+    }
+
+    /// Serves a request on this node if it is `local_only`, and otherwise sends it to its
+    /// destination on the caller's behalf.
+    async fn ask<R: TypedRequest>(
+        &self,
+        local: &Local,
+        request: R,
+        local_only: bool,
+        time: Duration,
+    ) -> Result<R::Reply, Status> {
+        if local_only {
+            local.send(request, time).await.map_err(failed)
+        } else {
+            administering(&self.client, local, time).send(request).await.map_err(failed)
+        }
     }
 }
 

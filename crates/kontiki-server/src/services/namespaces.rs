@@ -1,6 +1,7 @@
 //! `kontiki.v1.Namespaces`: lists and changes namespaces, and reports their usage to other nodes.
 
-use kontiki_client::Endpoint as _;
+use kontiki_client::EndpointExt as _;
+use kontiki_client::request::{ChangeNamespace, GetUsages, ListNamespaces};
 use kontiki_proto::convert::namespace::usages_to;
 use kontiki_proto::v1;
 use kontiki_proto::v1::namespaces_server::Namespaces;
@@ -17,14 +18,9 @@ implement!(
             request: Request<v1::ListNamespacesRequest>,
         ) -> Result<Response<v1::ListNamespacesResponse>, Status> {
             let (local, time, message) = self.open(request);
-            let list = if message.local_only {
-                local.namespaces(message.into(), time).await.map_err(failed)
-            } else {
-                administering(&self.client, &local, time)
-                    .list_namespaces(message.into())
-                    .await
-                    .map_err(client_failed)
-            };
+            let local_only = message.local_only;
+            let request = ListNamespaces { selection: message.into() };
+            let list = self.ask(&local, request, local_only, time).await;
             counted(&self.local, "Namespaces/List", list.map(Into::into))
         }
 
@@ -36,7 +32,7 @@ implement!(
             let changed = match (message.after_version, message.try_into()) {
                 (_, Err(reject)) => Err(failed(reject)),
                 (Some(after), Ok(change)) => local
-                    .change_namespace(change, after, time)
+                    .send(ChangeNamespace { change, after }, time)
                     .await
                     .map(|version| (version, vec![]))
                     .map_err(failed),
@@ -62,7 +58,8 @@ implement!(
             request: Request<v1::UsageRequest>,
         ) -> Result<Response<v1::UsageResponse>, Status> {
             let (local, time, message) = self.open(request);
-            let usages = local.usages(message.into(), time).await.map_err(failed);
+            let usages =
+                local.send(GetUsages { query: message.into() }, time).await.map_err(failed);
             counted(
                 &self.local,
                 "Namespaces/Usage",

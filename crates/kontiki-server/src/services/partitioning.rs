@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use kontiki_client::Endpoint as _;
+use kontiki_client::EndpointExt as _;
+use kontiki_client::request::{ApplyReshapeStep, ChangeBoundary, ChangeSettings, GetReports};
 use kontiki_proto::v1;
 use kontiki_proto::v1::partitioning_server::Partitioning;
 use kontiki_types::reshape::Bound;
@@ -34,7 +35,8 @@ impl NodeService {
     ) -> Result<v1::ReshapeResponse, Status> {
         let space = space_of(&local, &mut asked).map_err(failed)?;
         if asked.local_only {
-            let reshaped = local.reshape(bound, space.key(&asked.key), time).await;
+            let reshaped =
+                local.send(ChangeBoundary { bound, at: space.key(&asked.key) }, time).await;
             return reshaped.map(Into::into).map_err(failed);
         }
         let client = administering(&self.client, &local, time).in_namespace(space.id());
@@ -75,17 +77,9 @@ implement!(
         ) -> Result<Response<v1::PartitionSettings>, Status> {
             let work = |local: Local, asked: v1::PartitionSettingsRequest, time| async move {
                 let change = asked.change.map(Into::into).unwrap_or_default();
-                if asked.local_only {
-                    return local
-                        .partition_settings(change, time)
-                        .await
-                        .map(Into::into)
-                        .map_err(failed);
-                }
-                let settings = administering(&self.client, &local, time)
-                    .change_partition_settings(change)
-                    .await;
-                settings.map(Into::into).map_err(client_failed)
+                self.ask(&local, ChangeSettings { change }, asked.local_only, time)
+                    .await
+                    .map(Into::into)
             };
             self.answer("Partitioning/Settings", request, work).await
         }
@@ -96,7 +90,7 @@ implement!(
         ) -> Result<Response<v1::ReportResponse>, Status> {
             let work = |local: Local, asked: v1::ReportRequest, time| async move {
                 let settings = asked.settings.map(TryInto::try_into).transpose().map_err(failed)?;
-                let reports = local.reports(settings, time).await.map_err(failed)?;
+                let reports = local.send(GetReports { settings }, time).await.map_err(failed)?;
                 Ok(v1::ReportResponse { replicas: reports.into_iter().map(Into::into).collect() })
             };
             self.answer("Partitioning/Report", request, work).await
@@ -110,10 +104,8 @@ implement!(
                 let step = encoding::decode(&asked.step).map_err(|error| {
                     failed(Reject::invalid(format!("the step does not parse: {error}")))
                 })?;
-                let reply = local
-                    .reshape_step(PartitionId(asked.partition_id), step, time)
-                    .await
-                    .map_err(failed)?;
+                let request = ApplyReshapeStep { partition: PartitionId(asked.partition_id), step };
+                let reply = local.send(request, time).await.map_err(failed)?;
                 Ok(v1::ReshapeStepResponse { reply: encoding::encode(&reply).into() })
             };
             self.answer("Partitioning/Step", request, work).await

@@ -20,7 +20,10 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use kontiki_client::{ClientOptions, ClusterChange, Dial, Endpoint, Join, Joined, Remote, rotated};
+use kontiki_client::request::{GetMap, GetStatus};
+use kontiki_client::{
+    ClientOptions, ClusterChange, Dial, EndpointExt as _, Join, Joined, Remote, rotated,
+};
 use kontiki_types::{
     CallError, ClusterId, Denial, Error, ErrorKind, Level, NodeId, NodeState, Reject, StoreId,
     address,
@@ -560,7 +563,7 @@ impl<'a> Requests<'a> {
 
     async fn attempt(&mut self, node: &Remote) -> Result<Option<Joined>, CallError> {
         if matches!(self.retry_policy, RetryPolicy::UntilReadmitted | RetryPolicy::ForCluster(_)) {
-            let map = node.map(ATTEMPT_TIMEOUT).await?;
+            let map = node.send(GetMap, ATTEMPT_TIMEOUT).await?;
             if map.partitions.is_empty() {
                 return Err(CallError::unavailable("the cluster has not been created yet"));
             }
@@ -576,7 +579,7 @@ impl<'a> Requests<'a> {
             }
         }
         // An older cluster would take this node in, and then have a member that cannot run.
-        let status = node.status(ATTEMPT_TIMEOUT).await?;
+        let status = node.send(GetStatus, ATTEMPT_TIMEOUT).await?;
         if status.known_level < Level::OLDEST {
             return Err(Reject::invalid(floor::too_old(&status)).into());
         }

@@ -6,7 +6,10 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::future::join_all;
-use kontiki_client::{Client, ClientOptions, Endpoint as _, Remote, TcpDial};
+use kontiki_client::request::{FollowMap, GetMap, GetStatus};
+use kontiki_client::{
+    Client, ClientOptions, Endpoint as _, EndpointExt as _, Remote, TcpDial, Variant,
+};
 use kontiki_proto::v1;
 use kontiki_proto::v1::cluster_client::ClusterClient;
 use kontiki_proto::v1::kv_client::KvClient;
@@ -38,8 +41,9 @@ fn copy_of(original: &NodeBuilder, to: &Path) -> NodeBuilder {
 async fn leads_nowhere(node: &Node) {
     let remote =
         Remote::new(node.addr(), Arc::new(TcpDial), &ClientOptions::default()).expect("an address");
-    let relay = remote.toward(NodeId(2)).expect("it can forward");
-    let first_update = async { remote.maps(PATIENCE).await?.next().await.expect("an item") };
+    let relay = remote.variant(Variant::Toward(NodeId(2))).expect("it can forward");
+    let first_update =
+        async { remote.send(FollowMap, PATIENCE).await?.next().await.expect("an item") };
     let put =
         v1::PutRequest { key: "key".into(), value: "from the copy".into(), ..Default::default() };
     let mut unrouted = tonic::Request::new(put);
@@ -49,9 +53,9 @@ async fn leads_nowhere(node: &Node) {
     let embedded = node.client().with_timeout(2 * BRIEFLY);
 
     let (map, update, relayed, nodes, forwarded, written) = tokio::join!(
-        remote.map(PATIENCE),
+        remote.send(GetMap, PATIENCE),
         first_update,
-        relay.status(PATIENCE),
+        relay.send(GetStatus, PATIENCE),
         cluster.nodes(v1::NodesRequest::default()),
         kv.put(unrouted),
         embedded.put("key", "from the copy"),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures::future::try_join_all;
-use kontiki_client::{Client, ClientOptions, Endpoint as _, Remote, TcpDial};
+use kontiki_client::{Client, ClientOptions, Endpoint as _, Remote, TcpDial, Variant};
 use kontiki_proto::v1;
 use kontiki_proto::v1::kv_client::KvClient;
 use kontiki_server::{Node, NodeBuilder};
@@ -107,7 +107,7 @@ async fn a_follower_serves_a_routed_read_only_if_the_caller_allows_it() {
         let mut served = 0;
         let mut redirected = 0;
         for remote in &remotes {
-            let allowing = remote.as_follower().expect("supported");
+            let allowing = remote.variant(Variant::Follower).expect("supported");
             served += usize::from(
                 allowing.read(route, ReadLevel::Linearizable, get(), PATIENCE).await.is_ok(),
             );

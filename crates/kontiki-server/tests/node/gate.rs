@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use kontiki_client::{ClusterChange, Join};
+use kontiki_client::request::ChangeCluster;
+use kontiki_client::{ClusterChange, EndpointExt as _, Join};
 use kontiki_storage::engine::{
     Batch, CacheBudget, Cursor, Engine, EngineStats, Health, Horizons, MemoryEngine, Part, Sample,
     Stage, View,
@@ -140,7 +141,7 @@ async fn a_node_follows_the_map_while_its_disk_is_asked_whether_a_fault_has_pass
     };
     let joined = node
         .endpoint()
-        .change_cluster(ClusterChange::Join(join), PATIENCE)
+        .send(ChangeCluster { change: ClusterChange::Join(join) }, PATIENCE)
         .await
         .expect("taken in");
     assert_eq!(joined.map(|joined| joined.node), Some(NodeId(2)));

@@ -44,7 +44,8 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_client::NodeStatus;
+use kontiki_client::request::GetMap;
+use kontiki_client::{EndpointExt as _, NodeStatus};
 use kontiki_server::{Node, NodeBuilder};
 use kontiki_types::{Error, NodeId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -96,7 +97,7 @@ async fn start_registered(options: &[NodeBuilder]) -> Vec<Node> {
     for node in &nodes {
         node.ready(PATIENCE).await.expect("ready");
         eventually("all starts are registered", async || {
-            let map = node.endpoint().map(PATIENCE).await.expect("a map");
+            let map = node.endpoint().send(GetMap, PATIENCE).await.expect("a map");
             let nonce = |id| map.node(id).map(|listed| listed.incarnation.nonce);
             nodes
                 .iter()

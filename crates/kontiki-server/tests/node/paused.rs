@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _, stream};
-use kontiki_client::ScanOptions;
+use kontiki_client::request::GetMap;
+use kontiki_client::{EndpointExt as _, ScanOptions};
 use kontiki_proto::v1;
 use kontiki_proto::v1::kv_client::KvClient;
 use kontiki_proto::v1::stream_call::Request as Question;
@@ -129,7 +130,7 @@ async fn a_stream_of_calls_that_is_not_read_gives_its_slots_back() {
 
     // These calls start together, so all of them are admitted only if all slots are free.
     let client = node.endpoint();
-    let map = client.map(PATIENCE).await.expect("the map");
+    let map = client.send(GetMap, PATIENCE).await.expect("the map");
     let route = map
         .partitions
         .last()

@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
+use kontiki_client::EndpointExt as _;
+use kontiki_client::request::TransferLeader;
 use kontiki_proto::v1;
 use kontiki_proto::v1::kv_client::KvClient;
 use kontiki_server::{LogRetention, Node, NodeBuilder, RaftOptions, SnapshotOptions};
@@ -146,7 +148,8 @@ async fn leaders_spread_and_go_where_they_are_sent() {
     let here = nodes.iter().find(|node| node.id() != NodeId(1)).expect("a follower");
     eventually("who does not lead says who does", async || {
         lead_from(&nodes, partition, NodeId(1)).await;
-        let refused = here.endpoint().transfer_leader(partition, here.id(), PATIENCE).await;
+        let refused =
+            here.endpoint().send(TransferLeader { partition, to: here.id() }, PATIENCE).await;
         refused.is_err_and(|error| error.to_string().contains("ask n1"))
     })
     .await;

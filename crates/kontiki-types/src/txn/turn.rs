@@ -24,8 +24,6 @@ pub struct TurnRequest {
     pub contended: Vec<u32>,
     /// Whether the run may hold other turns while it waits, and so be part of a cycle.
     pub holds_others: bool,
-    /// Whether to end the run's turns on the keys, instead of reading them.
-    pub ends: bool,
 }
 
 /// Returns the keys whose turns a read may take. The start of a scan stands for its range.

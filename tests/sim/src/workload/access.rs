@@ -15,7 +15,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_client::{Client, ClientOptions, Endpoint, Remote, Secret, UserToken, WriteBatch};
+use kontiki_client::request::{ChangeAccess, GetMap, GetStatus};
+use kontiki_client::{
+    Client, ClientOptions, Endpoint, EndpointExt as _, Remote, Secret, UserToken, Variant,
+    WriteBatch,
+};
 use kontiki_testing::machines::PORT;
 use kontiki_types::access::{AccessChange, Caller, Fingerprint, OnBehalf, Right};
 use kontiki_types::command::Route;
@@ -136,13 +140,13 @@ pub(super) async fn run(shared: Arc<Shared>, root: Client) {
 /// Checks whether a node accepts a call from a removed node, and returns both ids if so. A node
 /// that restarts during the check is exempt, because it may come back with an older partition map.
 async fn accepts_removed(node: &Remote) -> Option<(NodeId, NodeId)> {
-    let before = node.status(ANSWER_WITHIN).await.ok()?.node;
-    let map = node.map(ANSWER_WITHIN).await.ok()?;
+    let before = node.send(GetStatus, ANSWER_WITHIN).await.ok()?.node;
+    let map = node.send(GetMap, ANSWER_WITHIN).await.ok()?;
     let removed = map.nodes.iter().find(|node| !node.state.is_member() && node.store.is_some())?;
     let callers = vec![Caller::Node { key: Fingerprint([0; 32]), store: removed.store }];
     let after = node
-        .on_behalf(&Arc::new(OnBehalf { callers, rules_version: 0 }))?
-        .status(ANSWER_WITHIN)
+        .variant(Variant::OnBehalf(&Arc::new(OnBehalf { callers, rules_version: 0 })))?
+        .send(GetStatus, ANSWER_WITHIN)
         .await
         .ok()?
         .node;
@@ -174,9 +178,12 @@ async fn gain_and_lose(
     if is_calm {
         let secret = shared.credentials.as_ref().map(|all| all.secret.clone());
         let nodes = remotes(shared, &ClientOptions { secret, ..ClientOptions::default() });
-        let asked = nodes
-            .iter()
-            .map(|(_, node)| node.change_access(revoke.clone(), granted.version, ANSWER_WITHIN));
+        let asked = nodes.iter().map(|(_, node)| {
+            node.send(
+                ChangeAccess { change: revoke.clone(), after: granted.version },
+                ANSWER_WITHIN,
+            )
+        });
         if !join_all(asked).await.iter().any(Result::is_ok) {
             return;
         }
@@ -218,9 +225,9 @@ async fn answering(
         if direct.cluster().is_none() {
             // Fetch the map, because a connection multiplexes calls over one stream only once it
             // knows the cluster's id.
-            tokio::spawn(direct.map(ANSWER_WITHIN));
+            tokio::spawn(direct.send(GetMap, ANSWER_WITHIN));
         }
-        let relayed = dice.pick(nodes).1.toward(member.id);
+        let relayed = dice.pick(nodes).1.variant(Variant::Toward(member.id));
         for way in [direct as &dyn Endpoint, direct].into_iter().chain(relayed.as_deref()) {
             let route = Route { partition: home.id, epoch: home.epoch };
             let level = ReadLevel::BoundedStale { age_ms_max: 3_600_000 };

@@ -1,8 +1,18 @@
 //! The `Endpoint` of one node of the in-memory cluster, with its network delays and faults.
 
+use futures::{FutureExt as _, TryFutureExt as _};
+use kontiki_types::command::Committed;
+use kontiki_types::pinned;
+use kontiki_types::report::CallReport;
+use kontiki_types::txn::{Branch, ReadRange, TurnRequest, Txn};
+use kontiki_types::watch::Subscription;
+
 use super::*;
+use crate::dial::activity::Activity;
+use crate::endpoint::delivery::Delivery;
+use crate::endpoint::request::{AdvanceClock, OpenSession, Request, Response, TransferLeader};
 use crate::endpoint::status::NodeStatus;
-use crate::endpoint::{Answer, Contact};
+use crate::endpoint::{Answer, Answers, Contact, EmbeddedNode, Variant};
 
 /// One node of the cluster, as an endpoint.
 pub(in crate::tests) struct Node {
@@ -28,9 +38,7 @@ impl Node {
             done
         })
     }
-}
 
-impl Endpoint for Node {
     fn write(&self, route: Route, write: Write<Bytes>, timeout: Duration) -> Answer<WriteReply> {
         let id = self.id;
         let cluster = self.cluster.clone();
@@ -83,7 +91,7 @@ impl Endpoint for Node {
         })
     }
 
-    fn open_session(&self, route: Route, _: Duration) -> Answer<SessionId> {
+    fn open_session(&self, route: Route) -> Answer<SessionId> {
         let delay = self.cluster.state().session_delay;
         let opened = self.answer(move |id, state| {
             let partition = state.enter(id, route, true)?;
@@ -100,37 +108,7 @@ impl Endpoint for Node {
         })
     }
 
-    fn read(&self, route: Route, level: ReadLevel, read: Read, _: Duration) -> Answer<ReadReply> {
-        let is_follower = self.is_follower;
-        let latency = self.cluster.state().read_latencies.get(&self.id).copied();
-        let answer = self.answer(move |node, state| {
-            let asked = Asked::Read { node, partition: route.partition, level: level.clone() };
-            state.asked.push(asked);
-            let leader =
-                state.partitions.get(&route.partition).and_then(|partition| partition.leader);
-            let like = leader
-                .filter(|_| is_follower && !state.redirecting.contains(&node))
-                .unwrap_or(node);
-            state.read(like, route, &level, &read)
-        });
-        match latency {
-            Some(latency) => Box::pin(async move {
-                tokio::time::sleep(latency).await;
-                answer.await
-            }),
-            None => answer,
-        }
-    }
-
-    fn cluster_level(&self) -> Option<Level> {
-        Some(self.cluster.state().level)
-    }
-
-    fn as_follower(&self) -> Option<Arc<dyn Endpoint>> {
-        Some(Arc::new(Self { is_follower: true, ..self.cluster.node(self.id) }))
-    }
-
-    fn advance_clock(&self, route: Route, to: Version, _: Duration) -> Answer<Version> {
+    fn advance_clock(&self, route: Route, to: Version) -> Answer<Version> {
         self.answer(move |id, state| {
             state.asked.push(Asked::Advance { to });
             let partition = state.enter(id, route, true)?;
@@ -139,7 +117,7 @@ impl Endpoint for Node {
         })
     }
 
-    fn map(&self, _: Duration) -> Answer<PartitionMap> {
+    fn map(&self) -> Answer<PartitionMap> {
         self.answer(|id, state| {
             state.reach(id)?;
             state.maps_given += 1;
@@ -147,7 +125,7 @@ impl Endpoint for Node {
         })
     }
 
-    fn status(&self, _: Duration) -> Answer<NodeStatus> {
+    fn status(&self) -> Answer<NodeStatus> {
         self.answer(|id, state| {
             state.reach(id)?;
             Ok(NodeStatus {
@@ -173,20 +151,139 @@ impl Endpoint for Node {
         })
     }
 
-    fn contact(&self) -> Contact {
-        if self.cluster.state().stopped.contains(&self.id) {
-            Contact::Over
-        } else {
-            Contact::Answers
-        }
-    }
-
-    fn transfer_leader(&self, partition: PartitionId, to: NodeId, _: Duration) -> Answer<()> {
+    fn transfer_leader(&self, partition: PartitionId, to: NodeId) -> Answer<()> {
         self.answer(move |id, state| {
             let epoch =
                 state.partitions.get(&partition).map(|p| p.descriptor.epoch).unwrap_or_default();
             state.enter(id, Route { partition, epoch }, true)?.leader = Some(to);
             Ok(())
         })
+    }
+}
+
+fn unsupported<T: Send + 'static>() -> Answer<T> {
+    std::future::ready(Err(CallError::unavailable("this node does not support the call"))).boxed()
+}
+
+impl EmbeddedNode for Node {
+    fn cluster_level(&self) -> Level {
+        self.cluster.state().level
+    }
+
+    fn note_committed(&self, _: PartitionId, _: Committed) {}
+
+    fn report_retries(&self, _: CallReport) {}
+}
+
+impl Endpoint for Node {
+    fn commit(
+        &self,
+        route: Route,
+        txn: Txn,
+        _: Vec<PartitionId>,
+        timeout: Duration,
+    ) -> Answer<(Branch, WriteReply)> {
+        if txn.otherwise.is_some() {
+            return unsupported();
+        }
+        self.write(route, txn.write, timeout).map_ok(|reply| (Branch::Then, reply)).boxed()
+    }
+
+    fn read(&self, route: Route, level: ReadLevel, read: Read, _: Duration) -> Answer<ReadReply> {
+        let is_follower = self.is_follower;
+        let latency = self.cluster.state().read_latencies.get(&self.id).copied();
+        let answer = self.answer(move |node, state| {
+            let asked = Asked::Read { node, partition: route.partition, level: level.clone() };
+            state.asked.push(asked);
+            let leader =
+                state.partitions.get(&route.partition).and_then(|partition| partition.leader);
+            let like = leader
+                .filter(|_| is_follower && !state.redirecting.contains(&node))
+                .unwrap_or(node);
+            state.read(like, route, &level, &read)
+        });
+        match latency {
+            Some(latency) => Box::pin(async move {
+                tokio::time::sleep(latency).await;
+                answer.await
+            }),
+            None => answer,
+        }
+    }
+
+    fn handle(&self, request: Request, _: Duration) -> Answer<Response> {
+        match request {
+            Request::GetMap(_) => self.map().map_ok(Response::GetMap).boxed(),
+            Request::GetStatus(_) => self.status().map_ok(Response::GetStatus).boxed(),
+            Request::OpenSession(OpenSession { route }) => {
+                self.open_session(route).map_ok(Response::OpenSession).boxed()
+            }
+            Request::AdvanceClock(AdvanceClock { route, to }) => {
+                self.advance_clock(route, to).map_ok(Response::AdvanceClock).boxed()
+            }
+            Request::TransferLeader(TransferLeader { partition, to }) => {
+                self.transfer_leader(partition, to).map_ok(Response::TransferLeader).boxed()
+            }
+            Request::CheckWrite(_) => std::future::ready(Ok(Response::CheckWrite(()))).boxed(),
+            _ => unsupported(),
+        }
+    }
+
+    fn variant(&self, variant: Variant<'_>) -> Option<Arc<dyn Endpoint>> {
+        let follower = || Arc::new(Self { is_follower: true, ..self.cluster.node(self.id) }) as _;
+        matches!(variant, Variant::Follower).then(follower)
+    }
+
+    fn embedded(&self) -> Option<&dyn EmbeddedNode> {
+        Some(self)
+    }
+
+    fn read_in_turn(
+        &self,
+        route: Route,
+        level: ReadLevel,
+        read: Read,
+        _: TurnRequest,
+        timeout: Duration,
+    ) -> Answer<(ReadReply, Vec<u32>)> {
+        self.read(route, level, read, timeout).map(|reply| Ok((reply?, Vec::new()))).boxed()
+    }
+
+    fn validate(
+        &self,
+        _: Route,
+        _: Vec<ReadRange>,
+        _: Option<Version>,
+        _: Duration,
+    ) -> Answer<Option<Version>> {
+        std::future::ready(Ok(None)).boxed()
+    }
+
+    fn watch(&self, _: Route, _: Subscription, _: Duration) -> Answer<Answers<Delivery>> {
+        unsupported()
+    }
+
+    fn pinned(&self, _: Route, _: pinned::Call, _: Duration) -> Answer<pinned::Answer> {
+        unsupported()
+    }
+
+    fn cluster(&self) -> Option<ClusterId> {
+        None
+    }
+
+    fn is_reachable(&self) -> bool {
+        true
+    }
+
+    fn activity(&self) -> Option<&Activity> {
+        None
+    }
+
+    fn contact(&self) -> Contact {
+        if self.cluster.state().stopped.contains(&self.id) {
+            Contact::Over
+        } else {
+            Contact::Answers
+        }
     }
 }

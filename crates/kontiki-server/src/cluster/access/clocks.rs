@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_client::{Endpoint as _, NodeRequest, NodeResponse};
+use kontiki_client::EndpointExt as _;
+use kontiki_client::request::GetProblems;
 
 use crate::state::this_node::ThisNode;
 
@@ -33,14 +34,8 @@ async fn read(this: &ThisNode) -> Vec<u64> {
     let mut asked = Vec::new();
     for node in map.nodes.iter().filter(|node| node.state.is_member() && node.id != this.node) {
         asked.push(async move {
-            match this
-                .network
-                .member_at(&node.addr)
-                .ok()?
-                .handle(NodeRequest::Problems, within)
-                .await
-            {
-                Ok(NodeResponse::Problems(own)) => Some(own.wall_ms),
+            match this.network.member_at(&node.addr).ok()?.send(GetProblems, within).await {
+                Ok(own) => Some(own.wall_ms),
                 _ => None,
             }
         });

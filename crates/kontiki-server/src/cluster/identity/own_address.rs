@@ -5,7 +5,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_client::{Client, Endpoint as _, backoff};
+use kontiki_client::request::GetStatus;
+use kontiki_client::{Client, EndpointExt as _, backoff};
 use tokio::time::sleep;
 
 use crate::state::{Cause, Event, MapCopy, Network, OwnIdentity, SNAPSHOT_RECIPES, Standing};
@@ -55,7 +56,7 @@ async fn verify(own: &OwnIdentity, standing: &Standing, map_copy: &MapCopy, netw
 }
 
 async fn probe(own: &OwnIdentity, standing: &Standing, network: &Network, addr: &str) {
-    let status = async { network.member_at(addr)?.status(REQUEST_TIMEOUT).await }.await;
+    let status = async { network.member_at(addr)?.send(GetStatus, REQUEST_TIMEOUT).await }.await;
     let on_this_store =
         status.ok().filter(|status| status.node.store == Some(own.identity().store));
 

@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_client::{ClusterChange, Endpoint, Join, Joined, NodeStatus};
+use kontiki_client::request::GetStatus;
+use kontiki_client::{ClusterChange, EndpointExt as _, Join, Joined, NodeStatus};
 use kontiki_placement::{Refusal, View, can_decommission, can_remove, change};
 use kontiki_raft::Group;
 use kontiki_storage::system;
@@ -378,8 +379,12 @@ pub(crate) async fn answer(this: &ThisNode, node: &NodeInfo) -> Option<NodeStatu
 
 /// Like [`answer`], but uses the address even if the node is this one.
 async fn probe(network: &Network, node: &NodeInfo) -> Option<NodeStatus> {
-    let status =
-        network.member_at(&node.addr).ok()?.status(network.allow(PROBE_TIMEOUT, 3)).await.ok()?;
+    let status = network
+        .member_at(&node.addr)
+        .ok()?
+        .send(GetStatus, network.allow(PROBE_TIMEOUT, 3))
+        .await
+        .ok()?;
     stranger(node, &status).is_none().then_some(status)
 }
 

@@ -16,7 +16,8 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use kontiki_client::{ClientOptions, Dial, Endpoint as _, NodeRequest, NodeResponse};
+use kontiki_client::request::{GetStatus, ListReadmissions};
+use kontiki_client::{ClientOptions, Dial, EndpointExt as _};
 use kontiki_storage::system;
 use kontiki_storage::system::membership::set_readmitted;
 use kontiki_types::access::Need;
@@ -73,7 +74,8 @@ async fn check_not_displaced(
     else {
         return Ok(());
     };
-    let Ok(status) = network.member_at(addr)?.status(network.allow(REQUEST_TIMEOUT / 4, 3)).await
+    let Ok(status) =
+        network.member_at(addr)?.send(GetStatus, network.allow(REQUEST_TIMEOUT / 4, 3)).await
     else {
         return Ok(());
     };
@@ -154,12 +156,12 @@ pub(crate) async fn is_readmitted(
         if let Some(holder) = map.node(replica.node).filter(|holder| holder.state.is_member()) {
             asked.push(
                 remote(dial, &holder.addr, cluster, &ClientOptions::default())?
-                    .handle(NodeRequest::Readmissions, REQUEST_TIMEOUT),
+                    .send(ListReadmissions, REQUEST_TIMEOUT),
             );
         }
     }
     while let Some(answer) = asked.next().await {
-        if let Ok(NodeResponse::Readmissions(addrs)) = answer {
+        if let Ok(addrs) = answer {
             return Ok(addrs.iter().any(|readmitted| address::same(readmitted, addr)));
         }
     }

@@ -23,7 +23,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_client::{Endpoint, NodeStatus, backoff};
+use kontiki_client::request::{GetMap, GetStatus};
+use kontiki_client::{EndpointExt as _, NodeStatus, backoff};
 use kontiki_types::{NodeInfo, PartitionMap};
 use tokio::time::Instant;
 
@@ -139,14 +140,14 @@ async fn look(fetcher: &Fetcher, known: &PartitionMap, addr: &str) {
 
 async fn fetch_map(fetcher: &Fetcher, addr: &str) {
     if let Ok(node) = fetcher.network.member_at(addr)
-        && let Ok(map) = node.map(REQUEST_TIMEOUT).await
+        && let Ok(map) = node.send(GetMap, REQUEST_TIMEOUT).await
     {
         hear_unless_forked(fetcher, &map).await;
     }
 }
 
 async fn status_at(fetcher: &Fetcher, addr: &str) -> Option<NodeStatus> {
-    let status = fetcher.network.member_at(addr).ok()?.status(REQUEST_TIMEOUT).await;
+    let status = fetcher.network.member_at(addr).ok()?.send(GetStatus, REQUEST_TIMEOUT).await;
     status
         .inspect_err(|error| tracing::debug!(addr, %error, "no node of this cluster answers there"))
         .ok()

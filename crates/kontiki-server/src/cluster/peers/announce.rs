@@ -10,7 +10,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_client::{ClusterChange, Endpoint as _, Join};
+use kontiki_client::request::GetMap;
+use kontiki_client::{ClusterChange, EndpointExt as _, Join};
 use kontiki_types::{CallError, NodeInfo, PartitionMap};
 use tokio::time::sleep;
 
@@ -85,7 +86,7 @@ async fn announce(
         // An older copy of the directory has the same store id, and must not take the address from
         // the original. A member that has moved too gives no map, but needs the announcement to
         // find this node.
-        if let Ok(map) = member.map(ASK_TIMEOUT).await
+        if let Ok(map) = member.send(GetMap, ASK_TIMEOUT).await
             && map.node(id).is_some_and(|listed| own.is_older_copy_of(listed.incarnation))
         {
             map_copy.hear(&map);

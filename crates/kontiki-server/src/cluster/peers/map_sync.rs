@@ -19,7 +19,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_client::{Client, ClientOptions, Dial, Endpoint};
+use kontiki_client::request::{GetMap, GetStatus};
+use kontiki_client::{Client, ClientOptions, Dial, EndpointExt as _};
 use kontiki_raft::{Dormancy, Members as _};
 use kontiki_types::problem::{Problem, Severity, code};
 use kontiki_types::{CallError, ClusterId, NodeId, PartitionId, PartitionMap};
@@ -244,7 +245,7 @@ pub(crate) async fn hear_unless_forked(fetcher: &Fetcher, told: &PartitionMap) -
                     .network
                     .member_at(&node.addr)
                     .ok()?
-                    .status(REQUEST_TIMEOUT)
+                    .send(GetStatus, REQUEST_TIMEOUT)
                     .await
                     .ok()?;
                 let nonce = node.incarnation.nonce;
@@ -284,7 +285,9 @@ async fn map_at(
     dial: &Arc<dyn Dial>,
     cluster: ClusterId,
 ) -> Result<PartitionMap, CallError> {
-    remote(dial, addr, Some(cluster), &ClientOptions::default())?.map(REQUEST_TIMEOUT).await
+    remote(dial, addr, Some(cluster), &ClientOptions::default())?
+        .send(GetMap, REQUEST_TIMEOUT)
+        .await
 }
 
 #[cfg(test)]

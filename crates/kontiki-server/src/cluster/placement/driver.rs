@@ -12,7 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_client::{Client, ClusterChange, Endpoint, PartitionStatus};
+use kontiki_client::request::{ChangeCluster, TransferLeader};
+use kontiki_client::{Client, ClusterChange, Endpoint, EndpointExt as _, PartitionStatus};
 use kontiki_placement::namespaces::kept_bounds;
 use kontiki_placement::{Classifier, LeaderPolicy, Step, View, probation_period};
 use kontiki_raft::Group;
@@ -536,7 +537,7 @@ impl Driver {
         let done = match step.clone() {
             Step::TransferLeader { partition, from, to } if from == self.this.node => self
                 .own
-                .transfer_leader(partition, to, self.this.network.allow(CALL_TIMEOUT, 6))
+                .send(TransferLeader { partition, to }, self.this.network.allow(CALL_TIMEOUT, 6))
                 .await
                 .map_err(Error::from),
             Step::TransferLeader { partition, from, to } => self
@@ -551,7 +552,7 @@ impl Driver {
                 if leads_here {
                     let change = ClusterChange::Replicas { partition, conf, add, remove };
                     self.own
-                        .change_cluster(change, CALL_TIMEOUT)
+                        .send(ChangeCluster { change }, CALL_TIMEOUT)
                         .await
                         .map(drop)
                         .map_err(Error::from)

@@ -6,14 +6,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_client::{Client, Endpoint as _, Seen};
+use kontiki_client::request::{ApplyTxnStep, EndTurns};
+use kontiki_client::{Client, Endpoint as _, EndpointExt as _, Seen};
 use kontiki_proto::convert::{self, Answerer, header_with_token};
 use kontiki_proto::v1;
 use kontiki_proto::v1::stream_answer::Response as Answer;
 use kontiki_proto::v1::stream_call::Request as Question;
 use kontiki_types::access::Need;
 use kontiki_types::command::Route;
-use kontiki_types::txn::{Branch, Txn};
+use kontiki_types::txn::{Branch, Txn, turn_keys};
 use kontiki_types::{
     Bytes, Error, Level, NamespaceId, Op, OpResult, PartitionMap, ReadLevel, Reject, Token,
     Version, encoding, key,
@@ -189,6 +190,9 @@ impl KvService {
             let space = self.space(&mut request)?;
             if request.route.is_some() {
                 let route = route_of(request.route)?;
+                if let Some(turn) = request.turn.take_if(|turn| turn.ends) {
+                    return self.end_turns(route, request, turn, time).await;
+                }
                 let follower = self.follower_for(route, request.level.as_ref());
                 let turn = request.turn.take().map(convert::turn).transpose().map_err(failed)?;
                 let (level, read) = convert::read_of_batch_get(request).map_err(failed)?.body;
@@ -219,6 +223,22 @@ impl KvService {
             Ok(v1::BatchGetResponse { header, lookups: seen.value, turns: Vec::new() })
         })
         .await
+    }
+
+    /// Ends a run's turns. On the wire, that request is a batch get which returns no rows.
+    async fn end_turns(
+        &self,
+        route: Route,
+        request: v1::BatchGetRequest,
+        turn: v1::Turn,
+        time: Duration,
+    ) -> Result<v1::BatchGetResponse, Status> {
+        let turn = convert::turn(turn).map_err(failed)?;
+        let (_, read) = convert::read_of_batch_get(request).map_err(failed)?.body;
+        let keys = turn_keys(&read).to_vec();
+        self.local.send(EndTurns { route, keys, turn }, time).await.map_err(failed)?;
+        let header = Some(convert::header(self.answerer(route), Version::ZERO, 0));
+        Ok(v1::BatchGetResponse { header, ..Default::default() })
     }
 
     async fn answer_scan(
@@ -292,11 +312,8 @@ impl KvService {
                 if !keeps_marks {
                     Box::pin(self.remove_table_marks(&asked.body, time)).await?;
                 }
-                let (branch, reply) = self
-                    .local
-                    .commit_among(route, asked.body, others, time)
-                    .await
-                    .map_err(failed)?;
+                let (branch, reply) =
+                    self.local.commit(route, asked.body, others, time).await.map_err(failed)?;
                 let mut response =
                     convert::write_response(self.answerer(route), &reply).map_err(failed)?;
                 adds.fill(branch, &reply.results, &mut response.results);
@@ -363,11 +380,9 @@ impl KvService {
             let step = encoding::decode(&request.step).map_err(|error| {
                 failed(Reject::invalid(format!("the step cannot be read: {error}")))
             })?;
-            let reply = self
-                .local
-                .step(route_of(request.route)?, step, request.waits, time)
-                .await
-                .map_err(failed)?;
+            let request =
+                ApplyTxnStep { route: route_of(request.route)?, step, waits: request.waits };
+            let reply = self.local.send(request, time).await.map_err(failed)?;
             Ok(v1::StepResponse { reply: encoding::encode(&reply).into() })
         })
         .await

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_client::{ClientOptions, Dial, Endpoint as _, NodeStatus, Remote};
+use kontiki_client::request::{GetMap, GetStatus};
+use kontiki_client::{ClientOptions, Dial, EndpointExt as _, NodeStatus, Remote};
 use kontiki_types::address::canonical;
 use kontiki_types::{
     CallError, ClusterId, Level, NodeId, NodeState, PartitionId, PartitionMap, StoreId, Version,
@@ -143,8 +144,8 @@ pub(crate) async fn try_ask(
     node: &Remote,
     timeout: Duration,
 ) -> Result<(NodeStatus, PartitionMap), CallError> {
-    let status = node.status(timeout).await?;
-    match node.clone().in_cluster(status.cluster).map(timeout).await {
+    let status = node.send(GetStatus, timeout).await?;
+    match node.clone().in_cluster(status.cluster).send(GetMap, timeout).await {
         Ok(map) => Ok((status, map)),
         // A node that is rejected, or not verified yet, withholds its map. It still proves that a
         // cluster exists.

@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_client::{Endpoint as _, NodeStatus};
+use kontiki_client::request::GetStatus;
+use kontiki_client::{EndpointExt as _, NodeStatus};
 use kontiki_raft::Members as _;
 use kontiki_types::problem::{Problem, Severity, code};
 use kontiki_types::{NodeId, NodeInfo};
@@ -55,7 +56,7 @@ impl Reverted {
                         this.network
                             .member_at(&node.addr)
                             .ok()?
-                            .status(REQUEST_TIMEOUT)
+                            .send(GetStatus, REQUEST_TIMEOUT)
                             .await
                             .ok()?,
                     ))
