@@ -42,10 +42,7 @@ const FOLDERS: &[(&str, &[&str])] = &[
             "text",
         ],
     ),
-    (
-        "kontiki-client",
-        &["client", "remote", "router", "turn_table", "places", "endpoint", "dial", "options"],
-    ),
+    ("kontiki-client", &["client", "remote", "router", "places", "endpoint", "dial", "options"]),
     (
         "kontiki-console",
         &[

@@ -47,7 +47,6 @@
 //!   client/      user keys, public errors, token; scans, changes, watches, leases, operator calls
 //!   remote/      an endpoint over gRPC: connection, shared stream, circuit breaker      (the local endpoint is in kontiki-server)
 //!   router/      locate (map_cache) -> choose (leaders, replicas) -> send -> retry -> again
-//!   turn_table   decides which transaction may read a busy key next
 //!   places       limits the reads of each partition that are in flight
 //!   endpoint/    the interface to one node: its requests and responses
 //!   dial/        the network abstraction; distinguishes a slow connection from a dead one
@@ -64,7 +63,6 @@ mod options;
 mod places;
 mod remote;
 mod router;
-mod turn_table;
 
 pub use client::access::AccessChanged;
 pub use client::batch::{Fence, WriteBatch};
@@ -135,8 +133,6 @@ pub use options::ClientOptions;
 pub use remote::Remote;
 #[doc(hidden)]
 pub use router::retry::backoff;
-#[doc(hidden)]
-pub use turn_table::{Ending, TurnTable};
 
 #[cfg(test)]
 mod tests;

@@ -3,7 +3,6 @@
 use std::mem::take;
 use std::time::Duration;
 
-use kontiki_client::Ending;
 use kontiki_raft::Group;
 use kontiki_types::access::Need;
 use kontiki_types::command::Route;
@@ -17,6 +16,7 @@ use super::Local;
 use super::expired::keys_of_write;
 use crate::cluster::namespaces::full;
 use crate::cluster::replicas::disk_space;
+use crate::state::turn_table::Ending;
 use crate::txn::coordinator;
 
 /// How long a `Prepare` waits for locks. That is long enough for many commits, but short enough

@@ -35,6 +35,7 @@ pub(crate) mod system_partition;
 pub(crate) mod tenants;
 pub(crate) mod this_node;
 pub(crate) mod transactions;
+pub(crate) mod turn_table;
 pub(crate) mod usage;
 
 pub(crate) use self::access::Access;

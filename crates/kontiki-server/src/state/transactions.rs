@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::commit_queue::CommitQueue;
+use super::turn_table::TurnTable;
 
 /// When the resolver first saw each transaction's lock or commit decision on this node's replicas.
 pub(crate) type FirstSeen = BTreeMap<(PartitionId, TxnId), Instant>;

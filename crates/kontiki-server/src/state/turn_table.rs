@@ -1,5 +1,5 @@
 //! Which transaction may read a busy key next? Each node has such a table for the keys that it
-//! leads. `router/turns.rs` is the client's side.
+//! leads. The client's side is its `router/turns.rs`.
 //!
 //! ```text
 //!   a conflict ──> the next run names the key ──> the key is busy: transactions read it one at a time, oldest first
@@ -90,11 +90,11 @@ enum Waited {
 
 /// The turns that a write ends if it is applied: the keys, each with its holder.
 #[derive(Default)]
-pub struct Ending(Vec<(Bytes, u64)>);
+pub(crate) struct Ending(Vec<(Bytes, u64)>);
 
 /// The busy keys, with their holders and waiters.
 #[derive(Default)]
-pub struct TurnTable {
+pub(crate) struct TurnTable {
     table: Mutex<Table>,
     /// Whether the table has keys. Without any, no call takes the lock.
     is_used: AtomicBool,
@@ -135,13 +135,13 @@ enum End {
 
 impl TurnTable {
     /// Returns whether a transaction may have to wait for a key.
-    pub fn is_busy(&self, key: &[u8]) -> bool {
+    pub(crate) fn is_busy(&self, key: &[u8]) -> bool {
         self.is_used.load(Relaxed)
             && self.table.lock().keys.get(key).is_some_and(|busy| busy.credit > 0)
     }
 
     /// Renews the turns of a transaction that reads.
-    pub fn note_read(&self, turn: &TurnRequest) {
+    pub(crate) fn note_read(&self, turn: &TurnRequest) {
         if turn.holds_others
             && self.is_used.load(Relaxed)
             && let Some(at) = self.table.lock().renewals.get_mut(&turn.transaction)
@@ -153,7 +153,7 @@ impl TurnTable {
     /// Waits for the turns on the keys at the positions `busy`, and returns the positions of those
     /// that are granted. It leaves at least half of `timeout` for the read. After an error, the run
     /// holds none of them, but keeps its rank if it asks again.
-    pub async fn take_all(
+    pub(crate) async fn take_all(
         &self,
         keys: &[Bytes],
         mut busy: Vec<u32>,
@@ -224,7 +224,7 @@ impl TurnTable {
     }
 
     /// Ends a run's turn on a key that it has not written.
-    pub fn give_up(&self, key: &[u8], transaction: u64, run: u32) {
+    pub(crate) fn give_up(&self, key: &[u8], transaction: u64, run: u32) {
         let mut table = self.table.lock();
         if table
             .holder(key)
@@ -237,7 +237,7 @@ impl TurnTable {
     /// Returns the current turns on the keys of a write that is about to be proposed, and on the
     /// ranges that it has read and changes. The write need not be their holder's, because any write
     /// outdates what the holder has read.
-    pub fn ending_with<'a>(
+    pub(crate) fn ending_with<'a>(
         &self,
         conditions: impl Iterator<Item = &'a Condition<Bytes>>,
         ops: impl Iterator<Item = &'a Op<Bytes>> + Clone,
@@ -267,7 +267,7 @@ impl TurnTable {
 
     /// Ends turns after their write has been applied.
     #[inline]
-    pub fn note_written(&self, ending: Ending) {
+    pub(crate) fn note_written(&self, ending: Ending) {
         for (key, transaction) in ending.0 {
             let mut table = self.table.lock();
             if table.holder(&key).is_some_and(|holder| holder.transaction == transaction) {
@@ -277,7 +277,7 @@ impl TurnTable {
     }
 
     /// Forgets the keys that are no longer wanted.
-    pub fn sweep(&self) {
+    pub(crate) fn sweep(&self) {
         if !self.is_used.load(Relaxed) {
             return;
         }
