@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
-use kontiki::{NamespaceId, PartitionId, PartitionMap, key};
+use kontiki::admin::{NamespaceId, PartitionId, PartitionMap, key};
 use kontiki_client::{Client, ScanOptions, WriteBatch};
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};

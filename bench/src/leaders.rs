@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use kontiki::{NodeId, PartitionId};
+use kontiki::NodeId;
+use kontiki::admin::PartitionId;
 use kontiki_client::Client;
 use tokio::time::{Instant, sleep};
 

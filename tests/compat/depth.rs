@@ -11,15 +11,15 @@
 
 use std::time::Duration;
 
+use kontiki::admin::PartitionId;
 use kontiki::recipes::{
-    Election, Held, Instance, Lock, Queue, Registration, Registry, Term, Watched,
+    Election, Held, Instance, Lock, Query, Queue, Registration, Registry, Table, TableMirror,
+    TableStream, Term, UniqueIndex, Watched,
 };
-use kontiki::recipes::{Query, Table, TableMirror, TableStream, UniqueIndex};
 use kontiki::{
-    Client, Error, Lease, Node, NodeId, PartitionId, ReadLevel, ScanOptions, Transaction, Watch,
-    WriteBatch,
+    Client, ClientOptions, Error, Lease, Mark, Node, NodeBuilder, NodeId, PageStream, ReadLevel,
+    ScanOptions, ScanStream, Token, Transaction, Watch, WatchOptions, WriteBatch,
 };
-use kontiki::{ClientOptions, Mark, NodeBuilder, PageStream, ScanStream, Token, WatchOptions};
 use kontiki_backup::{Backup, Restore};
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
-use kontiki_client::{Client, Join, ScanOptions, WriteBatch};
+use kontiki_client::rpc::Join;
+use kontiki_client::{Client, ScanOptions, WriteBatch};
 use kontiki_tests::ports::free_addr;
 use kontiki_tests::processes::DEADLINE;
 use kontiki_types::access::{Fingerprint, Right};
@@ -454,6 +455,7 @@ pub(crate) async fn membership(client: &Client) -> String {
     let zone = String::new();
     let cluster_name = "kontiki".to_owned();
     let joined = client
+        .rpc()
         .join(Join { addr: addr.clone(), store, zone, cluster_name, former: None, level })
         .await
         .expect("joined");
@@ -560,7 +562,7 @@ impl Left {
             super::pinned::has_logins(client).await;
         }
         if self.has_revoked {
-            assert_eq!(client.revoked_node_keys().await.expect("listed"), revoked());
+            assert_eq!(client.rpc().revoked_node_keys().await.expect("listed"), revoked());
         }
     }
 

@@ -107,7 +107,7 @@ async fn exceed_limits(client: &Client) {
         conditions: vec![],
         ops: vec![Op::DeleteRange { start, end }],
     };
-    client.commit_or_page(page.into(), true).await.expect("written");
+    client.rpc().commit_or_page(page.into()).await.expect("written");
 }
 
 /// Uses each feature. It makes no merge, because a merge flushes.

@@ -9,8 +9,10 @@ use std::time::Duration;
 use futures::TryStreamExt as _;
 use futures::future::BoxFuture;
 use kontiki::access::Right;
-use kontiki_client::request::OpenSession;
-use kontiki_client::{Dial, EndpointExt as _, Io, TcpDial};
+use kontiki_client::Dial;
+use kontiki_client::dial::{Io, TcpDial};
+use kontiki_client::rpc::EndpointExt as _;
+use kontiki_client::rpc::request::OpenSession;
 use kontiki_server::env::Env;
 use kontiki_server::{LogOptions, Node};
 use kontiki_tests::ports::free_addr;
@@ -315,7 +317,7 @@ async fn holds_the_rows(data: &Path, left: &Left) {
     }
     if left.has_revoked {
         assert_eq!(
-            node.client().with_timeout(DEADLINE).revoked_node_keys().await.expect("listed"),
+            node.client().with_timeout(DEADLINE).rpc().revoked_node_keys().await.expect("listed"),
             left::revoked()
         );
     }

@@ -2,11 +2,12 @@
 //! lease, history and a compaction. As in the module `left`, the data that is written here must
 //! never change.
 
-use kontiki::pinned::{
+use kontiki::Client;
+use kontiki::admin::{KeyRange, NamespaceChange, QuotaChange};
+use kontiki_client::rpc::pinned::{
     Answer, Body, Call, Change, Delete, Freshness, History, Member, Op, PinnedStep, Put, Query,
     Range, Refusal,
 };
-use kontiki::{Client, KeyRange, NamespaceChange, QuotaChange};
 use kontiki_types::logins::{LoginChange, Password, Permission};
 
 const NAME: &str = "pinned";
@@ -16,6 +17,7 @@ async fn change(client: &Client, changes: impl IntoIterator<Item = Change>) {
     let client = client.pin_namespace(NAME).await.expect("pinned");
     for change in changes {
         client
+            .rpc()
             .pinned(Call::Change(PinnedStep { request: None, change }))
             .await
             .expect("answered")
@@ -69,7 +71,7 @@ pub(crate) async fn end(client: &Client) {
 pub(crate) async fn is_in(client: &Client, is_copy: bool) {
     let client = client.namespace(NAME).await.expect("it is there");
     let ask = async |query| -> Answer {
-        client.pinned(Call::Query(query, Freshness::Linearizable)).await.expect("answered")
+        client.rpc().pinned(Call::Query(query, Freshness::Linearizable)).await.expect("answered")
     };
     let all =
         ask(Query::Read(Op::Range(Range { range: KeyRange::all(), ..Range::default() }).into()))
@@ -121,10 +123,12 @@ pub(crate) async fn logins(client: &Client) {
     let role = "reader".to_owned();
     let roles = ["reader".to_owned()].into();
     client
+        .rpc()
         .change_logins(LoginChange::SetRole { role, permissions: permissions() })
         .await
         .expect("set");
     client
+        .rpc()
         .change_logins(LoginChange::SetAccount {
             user: "Ann".to_owned(),
             password: password(),
@@ -141,7 +145,7 @@ pub(crate) async fn logins(client: &Client) {
 
 /// Checks the effects of [`logins`].
 pub(crate) async fn has_logins(client: &Client) {
-    let found = client.logins().await.expect("read");
+    let found = client.rpc().logins().await.expect("read");
     let account = &found.accounts["Ann"];
     assert_eq!((&found.roles["reader"], &account.password), (&permissions(), &password()));
     assert!(account.roles.contains("reader"));

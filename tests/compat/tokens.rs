@@ -2,7 +2,8 @@
 //! cluster.
 
 use kontiki::access::AuthorityId;
-use kontiki::{Client, ClientOptions, Error, Node, Secret, SplitLimit, UserToken};
+use kontiki::admin::SplitLimit;
+use kontiki::{Client, ClientOptions, Error, Node, Secret, UserToken};
 use kontiki_launcher::{ASK_EVERY, DEADLINE, ensure, until};
 
 use super::sample;

@@ -17,12 +17,10 @@ use axum::Router;
 use http::{Method, Request, Response};
 use http_body_util::BodyExt as _;
 use kontiki::access::Right;
+use kontiki::admin::{NamespaceChange, PartitionId, QuotaChange};
 use kontiki::console::Console;
 use kontiki::recipes::Lock;
-use kontiki::{
-    Bytes, Key, NamespaceChange, Node, NodeBuilder, PartitionId, QuotaChange, Secret, Version,
-    WriteBatch,
-};
+use kontiki::{Bytes, Key, Node, NodeBuilder, Secret, Version, WriteBatch};
 use kontiki_tests::processes::{self, Cluster, Cuts, DEADLINE};
 use kontiki_tests::program;
 use nix::sys::signal::{Signal, kill};

@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
+use kontiki::admin::ClusterId;
 use kontiki::testing::{Cluster, Outcome};
-use kontiki::{Client, ClusterId, ErrorKind, Level, NodeId, WatchOptions};
+use kontiki::{Client, ErrorKind, Level, NodeId, WatchOptions};
 use tokio::time::sleep;
 
 /// Longer than any timeout of a new member.

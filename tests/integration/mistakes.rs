@@ -21,10 +21,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
+use kontiki::admin::{ClusterId, Problem, Severity};
 use kontiki::testing::dice::Dice;
 use kontiki::testing::host::Disks;
 use kontiki::testing::{Builder, Cluster, Outcome};
-use kontiki::{Client, ClusterId, NodeId, Problem, Severity};
+use kontiki::{Client, NodeId};
 use kontiki_tests::progress::level_risen;
 use tokio::time::sleep;
 

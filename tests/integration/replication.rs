@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use kontiki::testing::{Cluster, Outcome};
-use kontiki::{
-    Client, ErrorKind, KeyRange, NamespaceChange, NamespaceId, NodeId, NodeState, PartitionMap,
-    QuotaChange,
+use kontiki::admin::{
+    KeyRange, NamespaceChange, NamespaceId, NodeState, PartitionMap, QuotaChange,
 };
+use kontiki::testing::{Cluster, Outcome};
+use kontiki::{Client, ErrorKind, NodeId};
 use kontiki_tests::progress::level_risen;
 use tokio::time::sleep;
 

@@ -79,7 +79,7 @@ fn commands_with_entries_of_their_own_do_not_delay_writes_by_a_commit_each() {
         let begun = cluster.now();
         let new_caller = async |number: u64| {
             client.open_session("key").await?;
-            client.advance_clock("key", Version(version.0 + (1 << 30) + number)).await?;
+            client.rpc().advance_clock("key", Version(version.0 + (1 << 30) + number)).await?;
             client.put("key", "during").await
         };
         try_join_all((0..100).map(new_caller)).await?;

@@ -42,7 +42,13 @@ const FOLDERS: &[(&str, &[&str])] = &[
             "text",
         ],
     ),
-    ("kontiki-client", &["client", "remote", "router", "places", "endpoint", "dial", "options"]),
+    (
+        "kontiki-client",
+        &[
+            "admin", "error", "rpc", "client", "remote", "router", "places", "endpoint", "dial",
+            "options",
+        ],
+    ),
     (
         "kontiki-console",
         &[

@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::try_join_all;
-use kontiki::{Client, NamespaceId, key};
+use kontiki::Client;
+use kontiki::admin::{NamespaceId, key};
 use nix::sys::signal::Signal;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval};

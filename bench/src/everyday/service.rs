@@ -6,7 +6,8 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use kontiki::{Client, SettingsChange, SplitLimit, WriteBatch};
+use kontiki::admin::{SettingsChange, SplitLimit};
+use kontiki::{Client, WriteBatch};
 use kontiki_recipes::Lock;
 use rand::RngExt as _;
 use rand::rngs::SmallRng;

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use kontiki::{Client, Error, Key, SettingsChange, SplitLimit, Transaction, WriteBatch};
+use kontiki::admin::{SettingsChange, SplitLimit};
+use kontiki::{Client, Error, Key, Transaction, WriteBatch};
 use kontiki_recipes::{Index, Table};
 use rand::RngExt as _;
 use rand::rngs::SmallRng;

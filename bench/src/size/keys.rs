@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use kontiki::{SettingsChange, SplitLimit};
+use kontiki::admin::{SettingsChange, SplitLimit};
 
 use super::fill::fill;
 use super::{Run, SMALL_VALUE_BYTES, await_quiet, page_cache, rate};

@@ -22,12 +22,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kontiki::access::{AccessChange, Grant, Mode, Rules};
+use kontiki::admin::offline::Partitioning;
+use kontiki::admin::{ClusterId, PartitionId, SettingsChange, key};
 use kontiki::namespace::Namespace;
-use kontiki::offline::Partitioning;
-use kontiki::{
-    Client, ClusterId, Error, ErrorKind, Level, Node, PartitionId, Secret, SettingsChange, Version,
-    key,
-};
+use kontiki::{Client, Error, ErrorKind, Level, Node, Secret, Version};
 use kontiki_types::logins::Logins;
 use kontiki_types::replication::Replication;
 use kontiki_types::{CallError, Read, ReadLevel};
@@ -230,7 +228,7 @@ impl<'a> Rebuild<'a> {
             }
         }
         for change in self.plan.logins.changes() {
-            self.client.change_logins(change).await?;
+            self.client.rpc().change_logins(change).await?;
         }
         Ok(())
     }
@@ -250,7 +248,7 @@ impl<'a> Rebuild<'a> {
             }
             let first =
                 key::split_internal(&partition.range.start).map_or(&[][..], |(_, user)| user);
-            self.client.advance_clock(first, above).await?;
+            self.client.rpc().advance_clock(first, above).await?;
         }
         sessions::refuse_up_to(&self.node, above).await
     }

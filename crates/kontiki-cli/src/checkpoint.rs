@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use kontiki::{ClusterId, NamespaceId};
+use kontiki::admin::{ClusterId, NamespaceId};
 use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;

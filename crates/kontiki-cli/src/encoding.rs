@@ -14,7 +14,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use clap::ValueEnum;
-use kontiki::key;
+use kontiki::admin::key;
 use serde_json::{Map, Value};
 
 use crate::failure::Failure;

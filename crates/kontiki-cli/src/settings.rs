@@ -27,7 +27,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::ValueEnum as _;
-use kontiki::{EtcdOptions, Level, NodeId, Problem, RaftOptions, limits};
+use kontiki::admin::Problem;
+use kontiki::{EtcdOptions, Level, NodeId, RaftOptions, limits};
 
 pub use backups::Backups;
 pub use credentials::{CredentialSources, Credentials};

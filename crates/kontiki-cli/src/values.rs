@@ -11,7 +11,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use clap::ValueEnum;
 use clap::builder::{EnumValueParser, PossibleValue, TypedValueParser};
 use jiff::fmt::friendly::{Designator, SpanPrinter};
-use kontiki::{ClusterId, NodeId, PartitionId, ReadLevel, Token, Version};
+use kontiki::admin::{ClusterId, PartitionId};
+use kontiki::{NodeId, ReadLevel, Token, Version};
 
 use crate::text::bare;
 

@@ -42,6 +42,7 @@ mod partitioning;
 mod problems;
 mod public_error;
 mod quorum;
+pub(crate) mod rpc;
 mod seeds;
 pub(crate) mod tuple;
 mod two_phase;
@@ -62,9 +63,8 @@ use tokio::time::Instant;
 use self::lease::renewer::Renewer;
 use self::map_updates::with_map_updates;
 use self::public_error::public;
+use self::rpc::Rpc;
 use crate::dial::{Dial, rotated, secured};
-use crate::endpoint::Endpoint;
-use crate::endpoint::interceptor::Interceptor;
 use crate::endpoint::request::TypedRequest;
 use crate::options::ClientOptions;
 use crate::remote::{KnownCluster, Remote, Unusable};
@@ -163,7 +163,7 @@ impl std::fmt::Debug for Client {
     }
 }
 
-/// Custom transports.
+/// Custom transports, and the layer below.
 impl Client {
     /// Like [`Client::connect_with`], but opens connections through a custom `Dial`.
     pub async fn connect_by(
@@ -233,56 +233,14 @@ impl Client {
         Self::over(shared, options)
     }
 
-    /// Creates the client that is embedded in a node. Requests for `node` are function calls on
-    /// `local`, and requests for other nodes go through `dial`. The first call fetches the
-    /// partition map. Must be used inside a tokio runtime.
-    ///
-    /// After the node has stopped, the client continues with the other nodes. If none of them is
-    /// available, its calls soon fail with `ErrorKind::Stopped`.
-    ///
-    /// Invalid options are replaced by the defaults. The credentials in the options are ignored,
-    /// because `dial` is responsible for securing the connections.
-    #[doc(hidden)]
-    pub fn embedded(
-        node: NodeId,
-        local: Arc<dyn Endpoint>,
-        dial: Arc<dyn Dial>,
-        options: ClientOptions,
-    ) -> Self {
-        let options = if options.check().is_ok() { options } else { ClientOptions::default() };
-        // The cluster id is looked up for each new connection. A node of a new cluster learns the
-        // id only after it starts, but before its partition map has the addresses of other nodes.
-        let own = Arc::clone(&local);
-        let known =
-            move |remote: Remote| remote.of(KnownCluster::is(own.cluster())).beside(own.clone());
-        let label = dial.process_label().into();
-        let peers =
-            Peers::new(Some((node, local)), Vec::new(), remotes(dial, options.clone(), known));
-        Self::over(Arc::new(Shared::new(peers, &options, label)), &options)
-    }
-
-    /// Returns another embedded client of the same node, whose requests pass through the
-    /// interceptor. For the test kit.
-    #[doc(hidden)]
-    pub fn intercepted(&self, interceptor: Arc<dyn Interceptor>, options: &ClientOptions) -> Self {
-        let mut shared = Shared::new(
-            Arc::clone(&self.router().peers).intercepted(interceptor),
-            options,
-            self.process_label(),
-        );
-        shared.router.learn_with(self.router());
-        Self::over(Arc::new(shared), options)
-    }
-
     /// Returns the default label of a lock's holder: the host and the process id.
-    #[doc(hidden)]
     pub fn process_label(&self) -> Bytes {
         self.shared.process_label.clone()
     }
 
     #[cfg(test)]
     pub(crate) fn new(
-        local: Option<(NodeId, Arc<dyn Endpoint>)>,
+        local: Option<(NodeId, Arc<dyn crate::endpoint::Endpoint>)>,
         seeds: Vec<String>,
         connect: Connect,
         options: &ClientOptions,
@@ -305,17 +263,9 @@ impl Client {
         }
     }
 
-    /// Sends a request to its destination.
-    #[doc(hidden)]
-    pub async fn send<R: TypedRequest>(&self, request: R) -> Result<R::Reply, CallError> {
-        self.router().ask(request, self.call()).await
-    }
-
-    /// Returns a clone that waits at most `attempt_max` per attempt for an unresponsive node. Nodes
-    /// use it for polling.
-    #[doc(hidden)]
-    pub fn with_attempts_of(&self, attempt_max: Duration) -> Self {
-        Self { attempt_max, ..self.clone() }
+    /// Returns the calls that Kontiki's own nodes and tools make. They may change in any release.
+    pub fn rpc(&self) -> Rpc<'_> {
+        Rpc(self)
     }
 
     fn router(&self) -> &Router {

@@ -15,7 +15,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
 
 use futures::future::BoxFuture;
-use kontiki_tls::{Credentials, Guard, Io, Tls};
+pub use kontiki_tls::Io;
+use kontiki_tls::{Credentials, Guard, Tls};
 use kontiki_types::Error;
 use parking_lot::Mutex;
 
@@ -44,7 +45,6 @@ pub trait Dial: Send + Sync + 'static {
 
     /// Returns the addresses of a name, each of which [`Dial::dial`] accepts. The default knows
     /// none. A new node calls it to learn whether a listed member is one machine.
-    #[doc(hidden)]
     fn addresses_of_name(&self, addr: String) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
         let _ = addr;
         Box::pin(std::future::ready(Ok(Vec::new())))
@@ -52,7 +52,6 @@ pub trait Dial: Send + Sync + 'static {
 
     /// Returns the name of this process in its network, such as `web-3[4711]`. A simulated network
     /// returns a fixed one, so that a run can be replayed.
-    #[doc(hidden)]
     fn process_label(&self) -> String {
         format!("{}[{}]", hostname::get().unwrap_or_default().to_string_lossy(), std::process::id())
     }

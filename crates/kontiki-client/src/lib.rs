@@ -44,6 +44,7 @@
 //! Each folder depends only on those below it:
 //!
 //! ```text
+//!   admin  error  rpc    re-export what operators, error handlers and nodes use
 //!   client/      user keys, public errors, token; scans, changes, watches, leases, operator calls
 //!   remote/      an endpoint over gRPC: connection, shared stream, circuit breaker      (the local endpoint is in kontiki-server)
 //!   router/      locate (map_cache) -> choose (leaders, replicas) -> send -> retry -> again
@@ -54,23 +55,20 @@
 //! ```
 //!
 //! **Invariant:** the only clock is `tokio::time`, the only source of randomness is one seeded
-//! generator, and only [`TcpDial`] opens sockets.
+//! generator, and only [`dial::TcpDial`] opens sockets.
 
+pub mod admin;
 mod client;
-mod dial;
+pub mod dial;
 mod endpoint;
+pub mod error;
 mod options;
 mod places;
 mod remote;
 mod router;
+pub mod rpc;
 
-pub use client::access::AccessChanged;
 pub use client::batch::{Fence, WriteBatch};
-pub use client::can_stop::StopCheck;
-pub use client::changes::{ChangesOptions, ChangesPage};
-pub use client::check::ReplicaCheck;
-#[doc(hidden)]
-pub use client::health;
 pub use client::key::{Key, copied};
 pub use client::lease::Lease;
 pub use client::scan::{Page, PageStream, ScanOptions, ScanStream};
@@ -79,60 +77,18 @@ pub use client::tuple::{DecodeKey, EncodeKey};
 pub use client::watch::{Update, Watch, WatchOptions};
 pub use client::writes::Deletion;
 pub use client::{Client, Seen};
-pub use dial::{Dial, TcpDial};
-#[doc(hidden)]
-pub use dial::{
-    activity::{Activity, unless_stalled},
-    connector::Connector,
-    http2::Http2,
-    lookup::look_up,
-    monitor::{KeepAlive, Monitored},
-    names::Names,
-    rotated,
-};
-#[doc(hidden)]
-pub use endpoint::cluster_change::{ClusterChange, Join, Joined};
-#[doc(hidden)]
-pub use endpoint::delivery::Delivery;
-#[doc(hidden)]
-pub use endpoint::interceptor::Interceptor;
-#[doc(hidden)]
-pub use endpoint::request;
-pub use endpoint::status::{NodeStatus, PartitionStatus};
-#[doc(hidden)]
-pub use endpoint::terms::{Destination, Terms};
-#[doc(hidden)]
-pub use endpoint::{Answer, Answers, Contact, EmbeddedNode, Endpoint, EndpointExt, Variant};
-pub use kontiki_observe::{Explanation, Propagator, TRACE_TARGET, explained, set_propagator};
-pub use kontiki_tls::{Certificates, Credentials, Io, Issued, Pem, Secret, UserToken};
-pub use kontiki_types::check::{CheckedSpan, Finding};
-#[doc(hidden)]
-pub use kontiki_types::command::Route;
+pub use dial::Dial;
+pub use kontiki_observe::{Explanation, Propagator, explained, set_propagator};
+pub use kontiki_tls::{Certificates, Pem, Secret, UserToken};
 pub use kontiki_types::counter::{AddRefusal, Increment, RefusedAdd};
-pub use kontiki_types::lease::Ttl;
-pub use kontiki_types::lease::{LeaseId, LeaseStatus, Lifetime};
-pub use kontiki_types::namespace::{NamespaceChange, QuotaChange, Quotas};
-pub use kontiki_types::partitioning::{
-    BoundaryReason, Capacity, Figures, Hot, PartitionSettings, ReplicaReport, SettingsChange,
-    SplitLimit,
-};
-pub use kontiki_types::problem::{Problem, Severity};
-pub use kontiki_types::replication::Replication;
-pub use kontiki_types::report::{CallReport, Millis, Stage, StageTime};
-pub use kontiki_types::reshape::{Reshaped, Seal};
-pub use kontiki_types::txn::{Branch, TxnStatus};
+pub use kontiki_types::lease::{LeaseId, LeaseStatus, Lifetime, Ttl};
+pub use kontiki_types::txn::Branch;
 pub use kontiki_types::watch::{Event, Mark};
 pub use kontiki_types::{
-    Ambiguous, Bytes, CallError, Change, ClusterId, Denial, Denied, Descriptor, Epoch, Error,
-    ErrorKind, Fault, Incarnation, KeyRange, Level, NamespaceId, NodeId, NodeInfo, NodeState,
-    OpResult, PartitionId, PartitionMap, ReadLevel, Reject, Replica, ReplicaId, RequestId, Retry,
-    Role, Row, SessionId, StoreId, Token, Version, WriteReply, access, key, limits, namespace,
+    Bytes, Error, ErrorKind, Level, NodeId, OpResult, ReadLevel, RequestId, Row, SessionId, Token,
+    Version, WriteReply, access, limits, namespace,
 };
 pub use options::ClientOptions;
-#[doc(hidden)]
-pub use remote::Remote;
-#[doc(hidden)]
-pub use router::retry::backoff;
 
 #[cfg(test)]
 mod tests;

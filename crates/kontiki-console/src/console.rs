@@ -51,7 +51,7 @@ impl Console {
     /// stored key. `client` needs the `observe` permission.
     pub fn new(client: Client) -> Self {
         Self {
-            client: client.with_timeout(CALL_MAX).with_attempts_of(ATTEMPT_MAX),
+            client: client.with_timeout(CALL_MAX).rpc().with_attempts_of(ATTEMPT_MAX),
             hosts: Arc::new([]),
             shows_keys: false,
         }

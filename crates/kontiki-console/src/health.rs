@@ -1,8 +1,8 @@
 //! The words and colours for the states of nodes and partitions.
 
-use kontiki_client::NodeState;
-pub(crate) use kontiki_client::health::{Health, Partition, ReplicaState};
-use kontiki_client::health::{Member, PartitionState};
+use kontiki_client::admin::NodeState;
+pub(crate) use kontiki_client::rpc::health::{Health, Partition, ReplicaState};
+use kontiki_client::rpc::health::{Member, PartitionState};
 
 use crate::layout::Tone;
 

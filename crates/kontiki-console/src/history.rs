@@ -1,7 +1,9 @@
 //! Chooses the version at which a page reads keys, and finds the deletion of a key.
 
 use futures::TryStreamExt as _;
-use kontiki_client::{ChangesOptions, Client, Error, ErrorKind, ReadLevel, Reject, Version, key};
+use kontiki_client::admin::{ChangesOptions, key};
+use kontiki_client::error::Reject;
+use kontiki_client::{Client, Error, ErrorKind, ReadLevel, Version};
 
 use crate::{clock, text};
 

@@ -10,7 +10,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesOrdered;
-use kontiki_client::{Client, Error, KeyRange, Page, ReadLevel, Row, ScanOptions, Version, key};
+use kontiki_client::admin::{KeyRange, key};
+use kontiki_client::{Client, Error, Page, ReadLevel, Row, ScanOptions, Version};
 use tokio::time::Instant;
 
 use crate::text;

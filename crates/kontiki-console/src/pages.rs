@@ -23,8 +23,9 @@ use bytes::Bytes;
 use futures::future::join;
 use http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use http::{HeaderValue, Response, StatusCode};
+use kontiki_client::admin::{Quotas, Severity};
 use kontiki_client::namespace::{Namespace, Selection};
-use kontiki_client::{Client, Error, ErrorKind, Quotas, Severity};
+use kontiki_client::{Client, Error, ErrorKind};
 use maud::{Html, html};
 use tokio::time::timeout;
 

@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use kontiki_client::{Problem, Severity};
+use kontiki_client::admin::{Problem, Severity};
 use kontiki_types::problem::code;
 use maud::{Html, html};
 
@@ -86,7 +86,8 @@ fn notice(problem: &Problem) -> Html {
 
 #[cfg(test)]
 mod tests {
-    use kontiki_client::{Descriptor, Finding, KeyRange, NodeId, PartitionId, ReplicaReport};
+    use kontiki_client::NodeId;
+    use kontiki_client::admin::{Descriptor, Finding, KeyRange, PartitionId, ReplicaReport};
 
     use super::*;
     use crate::health::Partition;

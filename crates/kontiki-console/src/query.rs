@@ -6,7 +6,8 @@ use std::fmt;
 use bytes::Bytes;
 use jiff::civil::Time;
 use jiff::{SignedDuration, Timestamp};
-use kontiki_client::{LeaseId, Version, key};
+use kontiki_client::admin::key;
+use kontiki_client::{LeaseId, Version};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 
 use crate::{clock, text};

@@ -3,7 +3,8 @@
 use std::fmt::Write as _;
 use std::str::Chars;
 
-use kontiki_client::{Error, Version, key};
+use kontiki_client::admin::key;
+use kontiki_client::{Error, Version};
 use kontiki_recipes::inspect::TableKey;
 use serde::de::IgnoredAny;
 

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use kontiki_client::{Client, Io};
+use kontiki_client::Client;
+use kontiki_client::dial::Io;
 use kontiki_types::namespace::NamespaceChange;
 use kontiki_types::{Error, ErrorKind};
 use tokio::time::{Instant, sleep};
@@ -79,7 +80,7 @@ impl Front {
         let mut warn_at = Instant::now() + WARN_AFTER;
         loop {
             if let Some(id) = host.pinned(namespace) {
-                return self.client.in_namespace(id);
+                return self.client.rpc().in_namespace(id);
             }
             let error = match self.create(namespace, has_served).await {
                 Ok(client) => return client,

@@ -21,7 +21,8 @@ use http::{Method, Request, Response, Version};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use kontiki_client::{Http2, Io, KeepAlive, Monitored};
+use kontiki_client::dial::Io;
+use kontiki_client::rpc::{Http2, KeepAlive, Monitored};
 use tonic::Status;
 use tonic::body::Body;
 

@@ -125,7 +125,7 @@ impl Store {
     ) -> Result<Answer, CallError> {
         let within = within.unwrap_or_else(|| default_timeout(&call));
         let proposal = self.figures.propose(&call);
-        let result = client.with_timeout(within).pinned(call).await;
+        let result = client.with_timeout(within).rpc().pinned(call).await;
         if let Some(proposal) = proposal {
             proposal.end(&result);
         }

@@ -14,7 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kontiki_client::{Client, Dial, TcpDial, WatchOptions, WriteBatch};
+use kontiki_client::dial::TcpDial;
+use kontiki_client::{Client, Dial, WatchOptions, WriteBatch};
 use kontiki_types::Error;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;

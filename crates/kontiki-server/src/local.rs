@@ -10,7 +10,7 @@
 //! Every request is validated before it has any effect, and every call returns a response or an
 //! error by its deadline.
 //!
-//! [`Endpoint`]: kontiki_client::Endpoint
+//! [`Endpoint`]: kontiki_client::rpc::Endpoint
 
 mod access;
 
@@ -37,7 +37,7 @@ use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use kontiki_client::Answer;
+use kontiki_client::rpc::Answer;
 use kontiki_types::access::Need;
 use kontiki_types::command::Route;
 use kontiki_types::read::ReadData;

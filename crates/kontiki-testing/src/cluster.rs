@@ -15,7 +15,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use kontiki_client::{Client, ClientOptions, NodeStatus};
+use kontiki_client::admin::NodeStatus;
+use kontiki_client::{Client, ClientOptions};
 use kontiki_server::Node;
 use kontiki_types::{Error, ErrorKind, NamespaceId, NodeId, key};
 use tokio::sync::oneshot;

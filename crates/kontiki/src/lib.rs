@@ -47,6 +47,7 @@
 //! | store typed rows, take a lock or queue a job | the module `recipes`, with the feature of that name |
 //! | decide whether to repeat a call | [`Error::is_retryable`], [`Error::is_transient`], [`Error::may_have_applied`] |
 //! | serve metrics from your own endpoint | [`Node::metrics`] |
+//! | inspect or change the cluster from a program | [`Client::problems`], [`Client::status`], the module [`admin`] |
 //! | look at the cluster and its keys in a browser | the module `console`, with the feature of that name |
 //!
 //! [`Node::open`] listens on no port. For a cluster of three, give each node its `listen` address
@@ -64,38 +65,29 @@
 //! fault injection.
 
 pub use kontiki_client::{
-    AccessChanged, Certificates, ChangesOptions, ChangesPage, Client, ClientOptions, DecodeKey,
-    Deletion, Dial, EncodeKey, Fence, Io, Issued, Key, Lease, NodeStatus, Page, PageStream,
-    PartitionStatus, Pem, ReplicaCheck, ScanOptions, ScanStream, Secret, Seen, StopCheck, TcpDial,
-    Transaction, Update, UserToken, Watch, WatchOptions, WriteBatch, copied,
+    AddRefusal, Branch, Bytes, Certificates, Client, ClientOptions, DecodeKey, Deletion, Dial,
+    EncodeKey, Error, ErrorKind, Event, Explanation, Fence, Increment, Key, Lease, LeaseId,
+    LeaseStatus, Level, Lifetime, Mark, NodeId, OpResult, Page, PageStream, Pem, Propagator,
+    ReadLevel, RefusedAdd, RequestId, Row, ScanOptions, ScanStream, Secret, Seen, SessionId, Token,
+    Transaction, Ttl, Update, UserToken, Version, Watch, WatchOptions, WriteBatch, WriteReply,
+    access, copied, error, explained, limits, namespace, set_propagator,
 };
-pub use kontiki_client::{Explanation, Propagator, TRACE_TARGET, explained, set_propagator};
 pub use kontiki_server::{
     AdmissionOptions, EtcdOptions, HistoryOptions, LogOptions, LogRetention, Node, NodeBuilder,
-    RaftOptions, RocksOptions, env, offline,
+    RaftOptions, RocksOptions, env,
 };
-pub use kontiki_types::check::{CheckedSpan, Finding};
-pub use kontiki_types::counter::{AddRefusal, Increment, RefusedAdd};
-pub use kontiki_types::lease::Ttl;
-pub use kontiki_types::lease::{LeaseId, LeaseStatus, Lifetime};
-pub use kontiki_types::namespace::{NamespaceChange, QuotaChange, Quotas};
-pub use kontiki_types::partitioning::{
-    BoundaryReason, Capacity, Figures, Hot, PartitionSettings, ReplicaReport, SettingsChange,
-    SplitLimit,
-};
-pub use kontiki_types::problem::{Problem, Severity};
-pub use kontiki_types::replication::Replication;
-pub use kontiki_types::report::{CallReport, Millis, Stage, StageTime};
-pub use kontiki_types::reshape::{Reshaped, Seal};
-pub use kontiki_types::txn::{Branch, TxnStatus};
-pub use kontiki_types::watch::{Event, Mark};
-pub use kontiki_types::{
-    Ambiguous, Bytes, CallError, Change, ClusterId, Denial, Denied, Descriptor, Epoch, Error,
-    ErrorKind, Fault, Incarnation, KeyRange, Level, NamespaceId, NodeId, NodeInfo, NodeState,
-    OpResult, PartitionId, PartitionMap, ReadLevel, Reject, Replica, ReplicaId, RequestId, Retry,
-    Role, Row, SessionId, StoreId, Token, Version, WriteReply, access, key, limits, namespace,
-    pinned,
-};
+
+/// What operators and their tools use: the cluster's nodes and partitions, their status and
+/// problems, and the directory of a stopped node. The calls are methods of [`Client`].
+pub mod admin {
+    pub use kontiki_client::admin::*;
+    pub use kontiki_server::offline;
+}
+
+/// What a custom [`Dial`] builds on.
+pub mod dial {
+    pub use kontiki_client::dial::{Io, TcpDial};
+}
 
 /// A read-only web console, for mounting in an application's HTTP server.
 #[cfg(feature = "console")]

@@ -16,7 +16,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use kontiki_client::{Client, ClientOptions, Credentials, Dial, Io};
+use kontiki_client::admin::Credentials;
+use kontiki_client::dial::Io;
+use kontiki_client::{Client, ClientOptions, Dial};
 use kontiki_tests::ports::free_port;
 use kontiki_tests::progress;
 use tokio::net::TcpSocket;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use futures::TryStreamExt as _;
-use kontiki_client::{ChangesOptions, ChangesPage};
+use kontiki_client::admin::{ChangesOptions, ChangesPage};
 use kontiki_types::{Bytes, ErrorKind, ReadLevel, Version};
 
 use super::case::{Case, refused};

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use futures::future::try_join_all;
+use kontiki::admin::QuotaChange;
 use kontiki::testing::{Cluster, Machine, Outcome};
 use kontiki::{
-    AddRefusal, Branch, Bytes, ErrorKind, Increment, OpResult, QuotaChange, Ttl, WatchOptions,
-    WriteBatch, WriteReply,
+    AddRefusal, Branch, Bytes, ErrorKind, Increment, OpResult, Ttl, WatchOptions, WriteBatch,
+    WriteReply,
 };
 use kontiki_proto::error;
 use kontiki_proto::v1::leases_client::LeasesClient;

@@ -146,6 +146,7 @@ async fn versions_rise(case: &Case) {
         assert!(version > last, "{version} follows {last}");
         last = version;
     }
-    let clock = case.client.clock(case.key("f/0"), ReadLevel::Linearizable).await.expect("clock");
+    let clock =
+        case.client.rpc().clock(case.key("f/0"), ReadLevel::Linearizable).await.expect("clock");
     assert!(clock.value >= last);
 }

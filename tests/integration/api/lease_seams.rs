@@ -5,11 +5,9 @@ use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use futures::future::join_all;
+use kontiki::admin::{NamespaceChange, QuotaChange};
 use kontiki::testing::{Cluster, Outcome};
-use kontiki::{
-    Client, Error, ErrorKind, LeaseId, NamespaceChange, NodeId, QuotaChange, ScanOptions,
-    WatchOptions, WriteBatch,
-};
+use kontiki::{Client, Error, ErrorKind, LeaseId, NodeId, ScanOptions, WatchOptions, WriteBatch};
 use kontiki_storage::system::partitioning::put_cut;
 use kontiki_types::lease::Life;
 use kontiki_types::read::ReadData;
@@ -60,7 +58,7 @@ impl Plain {
         otherwise: Option<Vec<Op<Bytes>>>,
     ) -> Result<(Branch, Version), Error> {
         let write = Write { epoch: Epoch::default(), request: None, conditions, ops };
-        let (branch, reply) = self.0.commit(Txn { otherwise, ..write.into() }).await?.value;
+        let (branch, reply) = self.0.rpc().commit(Txn { otherwise, ..write.into() }).await?.value;
         Ok((branch, reply.version))
     }
 

@@ -130,9 +130,10 @@ async fn snapshot(case: &Case) {
 /// longer change.
 async fn clocks(case: &Case) {
     let key = case.key("a/clock");
-    let now = case.client.clock(key.clone(), ReadLevel::Linearizable).await.expect("clock").value;
+    let now =
+        case.client.rpc().clock(key.clone(), ReadLevel::Linearizable).await.expect("clock").value;
     let ahead = Version::from_ms(now.ms() + 5);
-    let moved = case.client.advance_clock(key.clone(), ahead).await.expect("advance");
+    let moved = case.client.rpc().advance_clock(key.clone(), ahead).await.expect("advance");
     assert!(moved.value >= ahead);
     assert!(case.put("a/clock", "x").await > ahead, "a write is newer than a clock that was moved");
     assert_eq!(
@@ -140,7 +141,7 @@ async fn clocks(case: &Case) {
         None
     );
     let year = Version::from_ms(now.ms() + 365 * 24 * 3600 * 1000);
-    let refusal = case.client.advance_clock(key, year).await;
+    let refusal = case.client.rpc().advance_clock(key, year).await;
     refused(
         refusal,
         ErrorKind::Version,

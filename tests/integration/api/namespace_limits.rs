@@ -4,8 +4,9 @@
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
+use kontiki::admin::{NamespaceChange, PartitionId, QuotaChange, Quotas};
 use kontiki::testing::{Cluster, Outcome};
-use kontiki::{Client, ErrorKind, NamespaceChange, PartitionId, QuotaChange, Quotas, WriteBatch};
+use kontiki::{Client, ErrorKind, WriteBatch};
 use tokio::time::{Instant, sleep};
 
 use super::case::refused;
@@ -74,7 +75,7 @@ fn a_full_namespace_refuses_puts_and_a_delete_makes_room_at_once() {
         let map = client.refresh_map().await?;
         for (key, node) in [(b"b", leader), (b"z", cluster.others(leader)[0])] {
             let partition = map
-                .lookup(&kontiki::key::internal(orders.namespace_id(), key))
+                .lookup(&kontiki::admin::key::internal(orders.namespace_id(), key))
                 .ok_or("no partition")?
                 .id;
             client.transfer_leader(partition, node).await?;
@@ -101,7 +102,7 @@ fn a_listed_size_is_right_or_marked_throughout_a_failover() {
         let nodes = cluster.nodes();
         let map = client.refresh_map().await?;
         let partition = map
-            .lookup(&kontiki::key::internal(orders.namespace_id(), b"a"))
+            .lookup(&kontiki::admin::key::internal(orders.namespace_id(), b"a"))
             .ok_or("no partition")?
             .id;
         client.transfer_leader(PartitionId::SYSTEM, nodes[0]).await?;

@@ -4,11 +4,9 @@
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use kontiki::admin::{NamespaceChange, NamespaceId, QuotaChange};
 use kontiki::testing::{Cluster, Outcome};
-use kontiki::{
-    Client, ErrorKind, NamespaceChange, NamespaceId, QuotaChange, ScanOptions, WatchOptions,
-    WriteBatch,
-};
+use kontiki::{Client, ErrorKind, ScanOptions, WatchOptions, WriteBatch};
 use kontiki_proto::v1::namespaces_client::NamespacesClient;
 use kontiki_proto::v1::watch_client::WatchClient;
 use kontiki_proto::v1::{self, change_namespace_request::Change};

@@ -77,7 +77,7 @@ async fn one_session_writes_to_every_partition_exactly_once() -> Outcome {
     // Make the last partition evict the session, by advancing its clock by more than an hour and
     // then using another session.
     let later = Version::from_ms(client.put("z", "now").await?.ms() + SESSION_AGE_MS_MAX + 1);
-    client.advance_clock("z", later).await?;
+    client.rpc().advance_clock("z", later).await?;
     let next = open(&mut kv, "z").await?;
     assert_eq!(
         version(&mut kv, &answered[3].1).await,

@@ -7,12 +7,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::try_join_all;
+use kontiki::admin::{BoundaryReason, PartitionId, QuotaChange, SettingsChange, SplitLimit, key};
 use kontiki::env::Periods;
 use kontiki::testing::{Builder, Cluster, Outcome};
-use kontiki::{
-    BoundaryReason, Client, NodeId, PartitionId, QuotaChange, SettingsChange, SplitLimit,
-    WriteBatch, key, limits,
-};
+use kontiki::{Client, NodeId, WriteBatch, limits};
 use kontiki_storage::system::partitioning::delete_cut;
 use kontiki_tests::progress::level_risen;
 use kontiki_types::read::Token;

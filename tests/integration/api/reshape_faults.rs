@@ -6,11 +6,9 @@ use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use futures::future::try_join_all;
+use kontiki::admin::{NamespaceId, SettingsChange, SplitLimit};
 use kontiki::testing::{Cluster, Hang, Outcome};
-use kontiki::{
-    Client, ErrorKind, NamespaceId, NodeId, ReadLevel, RequestId, ScanOptions, SettingsChange,
-    SplitLimit, WriteBatch,
-};
+use kontiki::{Client, ErrorKind, NodeId, ReadLevel, RequestId, ScanOptions, WriteBatch};
 use kontiki_tests::progress;
 use kontiki_types::KeyRange;
 use tokio::time::{Instant, sleep};

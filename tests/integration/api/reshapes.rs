@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use futures::future::{LocalBoxFuture, select};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
+use kontiki::admin::{ChangesOptions, PartitionSettings, SettingsChange, SplitLimit};
 use kontiki::{
-    Bytes, ChangesOptions, Client, ErrorKind, ReadLevel, RequestId, Row, ScanOptions, WriteBatch,
-    limits,
+    Bytes, Client, ErrorKind, ReadLevel, RequestId, Row, ScanOptions, WriteBatch, limits,
 };
-use kontiki::{PartitionSettings, SettingsChange, SplitLimit};
+use kontiki_client::rpc::request::ApplyReshapeStep;
 use kontiki_proto::v1;
 use kontiki_proto::v1::partitioning_client::PartitioningClient;
 use kontiki_server::Node;
@@ -248,7 +248,8 @@ async fn steps_out_of_order(client: &Client) {
     for step in
         [absorb(right), absorb(gone), split(right), split(gone), split(PartitionId(u64::MAX))]
     {
-        let answer = client.reshape_step(left.id, None, step.clone()).await;
+        let answer =
+            client.rpc().send(ApplyReshapeStep { partition: left.id, step: step.clone() }).await;
         assert!(
             matches!(answer, Err(CallError::Reject(Reject::Invalid { .. }))),
             "{step:?}: {answer:?}"
@@ -552,7 +553,7 @@ async fn change_feeds(scene: Scene) {
             ChangesOptions::after(version).range(stale.key(""), stale.key("~")).page(1, 1 << 20),
         )
     };
-    let keys = |page: kontiki::ChangesPage| {
+    let keys = |page: kontiki::admin::ChangesPage| {
         page.changes.into_iter().map(|change| change.key).collect::<Vec<_>>()
     };
     let start = stale.client.snapshot_version().await.expect("a version");

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use kontiki::testing::Cluster;
-use kontiki_client::{ChangesOptions, ScanOptions, WatchOptions};
+use kontiki_client::admin::ChangesOptions;
+use kontiki_client::{ScanOptions, WatchOptions};
 use kontiki_proto::v1;
 use kontiki_tests::processes::{self, Cuts, DEADLINE};
 use kontiki_tests::progress::level_risen;

@@ -242,6 +242,7 @@ async fn times(door: &Door, case: &Case) {
     let key = Bytes::from(case.key("a/stream"));
     let clock = case
         .client
+        .rpc()
         .clock(key.clone(), kontiki_types::ReadLevel::Linearizable)
         .await
         .expect("clock")

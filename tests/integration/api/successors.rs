@@ -2,12 +2,13 @@
 //! name cannot carry sessions, versions or resume tokens over to the new namespace.
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use kontiki::admin::{NamespaceChange, QuotaChange};
 use kontiki::testing::{Cluster, Outcome};
 use kontiki::{
-    Client, Error, ErrorKind, NamespaceChange, Node, QuotaChange, ReadLevel, RequestId,
-    ScanOptions, Version, WatchOptions, WriteBatch,
+    Client, Error, ErrorKind, Node, ReadLevel, RequestId, ScanOptions, Version, WatchOptions,
+    WriteBatch,
 };
-use kontiki_client::ChangesOptions;
+use kontiki_client::admin::ChangesOptions;
 use kontiki_proto::v1;
 use kontiki_proto::v1::watch_client::WatchClient;
 use kontiki_tests::processes::DEADLINE;
@@ -66,11 +67,12 @@ fn a_successor_refuses_the_versions_and_sessions_of_the_former_owner_of_its_name
                 // Move the namespace `copy`, which will take over the name, to its own partition,
                 // and advance the old namespace's clock far ahead.
                 copy.split_at("a").await?;
-                old.advance_clock(
-                    "",
-                    Version::from_ms(old.snapshot_version().await?.ms() + 600_000),
-                )
-                .await?;
+                old.rpc()
+                    .advance_clock(
+                        "",
+                        Version::from_ms(old.snapshot_version().await?.ms() + 600_000),
+                    )
+                    .await?;
             }
             let put = async |client: &Client, session| {
                 let request = RequestId { session, sequence: 1, acknowledged_below: 1 };
@@ -97,7 +99,8 @@ fn a_successor_refuses_the_versions_and_sessions_of_the_former_owner_of_its_name
                 assert_eq!(put(&new, new.open_session("once").await?.value).await, None);
                 // An incremental backup of the whole cluster selects the namespace by id, and reads
                 // the changes since its base backup's version.
-                root.in_namespace(new.namespace_id())
+                root.rpc()
+                    .in_namespace(new.namespace_id())
                     .changes(ChangesOptions::after(version))
                     .try_next()
                     .await?;

@@ -4,8 +4,9 @@
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
+use kontiki::admin::PartitionId;
 use kontiki::testing::{Cluster, Outcome};
-use kontiki::{Client, ErrorKind, NodeId, PartitionId, ScanOptions, Token, Version, WriteBatch};
+use kontiki::{Client, ErrorKind, NodeId, ScanOptions, Token, Version, WriteBatch};
 use kontiki_storage::sessions::fingerprint_txn;
 use kontiki_tests::abandoned;
 use kontiki_types::txn::{StepReply, TxnStep};
@@ -230,7 +231,7 @@ fn an_attempt_that_one_coordinator_has_given_up_is_not_committed_by_another() {
         late.txn.sequence = 2;
         late.txn.fingerprint = fingerprint_txn(&write.clone().into());
         let route = client.map().lookup(&late.anchor).ok_or("a partition")?.route();
-        let reply = client.step(route, &TxnStep::Commit(late), false).await?;
+        let reply = client.rpc().step(route, &TxnStep::Commit(late), false).await?;
         assert!(matches!(reply, StepReply::Decided { decision: None, .. }), "{reply:?}");
         // A new attempt of the same request can still commit.
         client.write_with(write.into(), request).await?;

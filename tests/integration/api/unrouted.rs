@@ -10,11 +10,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{FutureExt as _, TryFutureExt as _};
-use kontiki_client::request::{self, AdvanceClock, OpenSession, Response, TransferLeader};
-use kontiki_client::{
-    Activity, Answer, Answers, Client, ClientOptions, Contact, Delivery, EmbeddedNode, Endpoint,
-    NodeStatus, TcpDial, Variant,
+use kontiki_client::admin::NodeStatus;
+use kontiki_client::dial::TcpDial;
+use kontiki_client::rpc::request::{self, AdvanceClock, OpenSession, Response, TransferLeader};
+use kontiki_client::rpc::{
+    Activity, Answer, Answers, Contact, Delivery, EmbeddedNode, Endpoint, Variant,
 };
+use kontiki_client::{Client, ClientOptions};
 use kontiki_proto::error::from_status;
 use kontiki_proto::v1::cluster_client::ClusterClient;
 use kontiki_proto::v1::kv_client::KvClient;
@@ -79,7 +81,7 @@ impl Unrouted {
             ..PartitionMap::new(partitions.collect(), vec![this])
         };
         let shared = Arc::new(Shared { role, nodes, leaders: leaders.clone(), map });
-        Client::embedded(
+        kontiki_client::rpc::embedded_client(
             EVERYTHING,
             Arc::new(Self { shared }),
             Arc::new(TcpDial),

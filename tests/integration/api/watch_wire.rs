@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 
 use futures::channel::mpsc::{UnboundedSender, unbounded};
-use kontiki::{Bytes, Mark, NamespaceId, key, limits};
+use kontiki::admin::{NamespaceId, key};
+use kontiki::{Bytes, Mark, limits};
 use kontiki_proto::v1::leases_client::LeasesClient;
 use kontiki_proto::v1::watch_client::WatchClient;
 use kontiki_proto::v1::watch_request::Request as Asked;

@@ -9,9 +9,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use futures::future::join_all;
+use kontiki::admin::PartitionId;
+use kontiki::admin::offline::Survivor;
 use kontiki::env::Env;
-use kontiki::offline::Survivor;
-use kontiki::{Bytes, Client, ErrorKind, Fault, Lifetime, PartitionId, WriteBatch};
+use kontiki::error::Fault;
+use kontiki::{Bytes, Client, ErrorKind, Lifetime, WriteBatch};
 use kontiki_storage::engine::{Batch, Engine as _, RocksEngine, RocksOptions};
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE};
 use kontiki_tests::program;

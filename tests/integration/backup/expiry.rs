@@ -4,7 +4,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use kontiki::{Bytes, Client, Lifetime, NamespaceId, Node, ReadLevel, Ttl, WriteBatch, key};
+use kontiki::admin::{NamespaceId, key};
+use kontiki::{Bytes, Client, Lifetime, Node, ReadLevel, Ttl, WriteBatch};
 use kontiki_proto::v1::kv_client::KvClient;
 use kontiki_proto::{convert, v1};
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE, Server};

@@ -4,12 +4,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
+use kontiki::admin::offline::{Loader, Survivor};
+use kontiki::admin::{
+    ChangesOptions, NamespaceId, PartitionMap, QuotaChange, Role, SettingsChange, SplitLimit, key,
+};
 use kontiki::env::Env;
-use kontiki::offline::{Loader, Survivor};
 use kontiki::{
-    Bytes, ChangesOptions, Client, Error, ErrorKind, Event, Level, NamespaceId, Node, PartitionMap,
-    QuotaChange, ReadLevel, Role, Row, ScanOptions, SettingsChange, SplitLimit, Ttl, Version,
-    WatchOptions, key, limits,
+    Bytes, Client, Error, ErrorKind, Event, Level, Node, ReadLevel, Row, ScanOptions, Ttl, Version,
+    WatchOptions, limits,
 };
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE};
 use kontiki_tests::small_disk::SmallDisk;
@@ -88,8 +90,8 @@ async fn loaded_rows_have_versions_history_and_ttls_at_the_oldest_level_of_a_res
     let timed = create(&client, "timed").await;
     // The backup may come from a cluster whose clocks were ahead.
     let before = Version::from_ms(client.put("9", "").await.expect("put").ms() + 50_000);
-    client.advance_clock("", before).await.expect("advanced");
-    client.advance_clock("9", before).await.expect("advanced");
+    client.rpc().advance_clock("", before).await.expect("advanced");
+    client.rpc().advance_clock("9", before).await.expect("advanced");
     let plain = create(&client, "plain").await;
     node.stop().await;
 
@@ -105,8 +107,8 @@ async fn loaded_rows_have_versions_history_and_ttls_at_the_oldest_level_of_a_res
 
     let (node, client) = start(folder.path(), level).await;
     assert_eq!(client.refresh_map().await.expect("a map").level, level);
-    let plain = client.in_namespace(plain);
-    let timed = client.in_namespace(timed);
+    let plain = client.rpc().in_namespace(plain);
+    let timed = client.rpc().in_namespace(timed);
     let found: Vec<Row> = plain.scan(ScanOptions::all()).try_collect().await.expect("scan");
     assert!(found.iter().map(|row| (&row.key, &row.value)).eq(&expected));
     let first = found[0].version;
@@ -144,7 +146,7 @@ async fn loaded_rows_have_versions_history_and_ttls_at_the_oldest_level_of_a_res
     // Restart at the newest cluster level, because the earlier level does not support reading a
     // remaining TTL.
     let (node, client) = start(folder.path(), Level::NEWEST).await;
-    let timed = client.in_namespace(timed);
+    let timed = client.rpc().in_namespace(timed);
     assert!(matches!(timed.ttl("for ever").await.expect("ttl"), Some(Ttl::Unlimited)));
     let left = timed.ttl("long").await.expect("ttl");
     assert!(
@@ -174,7 +176,7 @@ async fn quotas_and_automatic_splits_count_loaded_rows() {
     loader.finish().expect("finishes");
 
     let (node, client) = start(folder.path(), Level::NEWEST).await;
-    let full = client.in_namespace(full);
+    let full = client.rpc().in_namespace(full);
     until("a split", async || {
         client.refresh_map().await.is_ok_and(|map| map.partitions.len() > partitions)
     })
@@ -254,7 +256,7 @@ async fn what_a_killed_node_had_only_in_its_log_comes_before_the_loaded_rows() {
     let mut cluster = Cluster::start(1, Cuts::Even(1)).await;
     let client = cluster.client().await.with_timeout(DEADLINE);
     let other = create(&client, "other").await;
-    client.in_namespace(other).split_at("5").await.expect("split");
+    client.rpc().in_namespace(other).split_at("5").await.expect("split");
     let logged = client.put("logged", "v").await.expect("put");
     cluster.node(1).kill().await;
 
@@ -268,7 +270,7 @@ async fn what_a_killed_node_had_only_in_its_log_comes_before_the_loaded_rows() {
     cluster.all_ready().await;
     let client = cluster.client().await.with_timeout(DEADLINE);
     assert_eq!(client.get("logged").await.expect("get").expect("there").version, logged);
-    assert_eq!(state(&client.in_namespace(other), ReadLevel::Linearizable).await, expected);
+    assert_eq!(state(&client.rpc().in_namespace(other), ReadLevel::Linearizable).await, expected);
     let cut = key::internal(other, b"5");
     until("the split", async || {
         client

@@ -35,7 +35,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
-use kontiki_client::{ChangesOptions, Client, ScanOptions};
+use kontiki_client::admin::ChangesOptions;
+use kontiki_client::{Client, ScanOptions};
 use kontiki_tests::checks::kept::Rows;
 use kontiki_tests::load::Load;
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE, Server};

@@ -10,7 +10,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use kontiki_checker::history::Operation;
-use kontiki_client::{Client, NodeStatus};
+use kontiki_client::Client;
+use kontiki_client::admin::NodeStatus;
 use kontiki_tests::callers::History;
 use kontiki_tests::checks::kept::{Look, Rows, counts, ends_at, newest, prefix};
 use kontiki_tests::load::{Load, by_partition, cuts, groups, none, rows};

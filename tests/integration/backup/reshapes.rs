@@ -5,12 +5,10 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use kontiki::admin::offline::Survivor;
+use kontiki::admin::{Descriptor, PartitionId, ReplicaId, SettingsChange, SplitLimit};
 use kontiki::env::{DataDir, Env};
-use kontiki::offline::Survivor;
-use kontiki::{
-    Descriptor, LogOptions, PartitionId, ReplicaId, RocksOptions, SettingsChange, SplitLimit,
-    WriteBatch,
-};
+use kontiki::{LogOptions, RocksOptions, WriteBatch};
 use kontiki_client::Client;
 use kontiki_storage::engine::Engine;
 use kontiki_storage::log::{Log, Record, Recovered};

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use kontiki::admin::{PartitionId, QuotaChange};
 use kontiki::console::Console;
 use kontiki::testing::Cluster;
-use kontiki::{Node, NodeId, PartitionId, QuotaChange};
+use kontiki::{Node, NodeId};
 use tokio::time::{Instant, sleep};
 
 use super::{fetch, node};

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use axum::Router;
 use kontiki::access::Right;
+use kontiki::admin::QuotaChange;
 use kontiki::console::Console;
 use kontiki::recipes::{Lock, Queue, Table};
-use kontiki::{Client, ClientOptions, QuotaChange, Secret};
+use kontiki::{Client, ClientOptions, Secret};
 use kontiki_tests::processes::{Cluster, Cuts};
 use serde_json::json;
 use tokio::net::TcpListener;

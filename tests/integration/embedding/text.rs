@@ -1,7 +1,8 @@
 //! Tests the text form of tokens, and the classification of errors. It imports only from
 //! `kontiki-client`.
 
-use kontiki_client::{ClusterId, Error, ErrorKind, Mark, PartitionId, Token, Version};
+use kontiki_client::admin::{ClusterId, PartitionId};
+use kontiki_client::{Error, ErrorKind, Mark, Token, Version};
 use proptest::prelude::*;
 
 const TOKEN: &str = "07070707-0707-0707-0707-070707070707/2@9,10@11";

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
+use kontiki::error::Reject;
 use kontiki::limits::DELETE_RANGE_KEYS_MAX;
 use kontiki::recipes::{Lock, Queue};
 use kontiki::testing::{Cluster, Outcome};
 use kontiki::{
-    Bytes, Client, Error, ErrorKind, Increment, Key, Reject, Row, ScanOptions, WatchOptions,
-    WriteBatch,
+    Bytes, Client, Error, ErrorKind, Increment, Key, Row, ScanOptions, WatchOptions, WriteBatch,
 };
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};

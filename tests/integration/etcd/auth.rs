@@ -55,7 +55,10 @@ async fn passwords_protect_the_native_port_and_outlast_a_restart_and_a_recovery(
             .await
             .expect_failure(6, &["etcd's authentication is enabled"]);
     }
-    assert!(stranger.logins().await.unwrap().accounts.is_empty(), "a stranger gets no hashes");
+    assert!(
+        stranger.rpc().logins().await.unwrap().accounts.is_empty(),
+        "a stranger gets no hashes"
+    );
     program::run_at(&addrs, &["put", "elsewhere", "open"]).await.expect_ok();
     program::run_at(&addrs, &["status"]).await.expect_ok();
     etcd.ok("Cluster.MemberList", json!({})).await;

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::process::Stdio;
 
-use kontiki::pinned::Pair;
 use kontiki::{Bytes, ErrorKind, Node, Watch, WatchOptions};
+use kontiki_client::rpc::pinned::Pair;
 use kontiki_etcd::import::Target;
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE};
 use kontiki_tests::program;

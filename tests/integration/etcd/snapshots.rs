@@ -124,7 +124,13 @@ async fn no_snapshot_is_taken_of_an_unfinished_import() {
     let fronts = Fronts::start(1, &[]).await;
     let client = fronts.cluster.client().await.namespace("etcd").await.unwrap();
     let change = Change::Import(Import::Begin { source: 7, revision: 5 });
-    client.pinned(Call::Change(PinnedStep { request: None, change })).await.unwrap().body.unwrap();
+    client
+        .rpc()
+        .pinned(Call::Change(PinnedStep { request: None, change }))
+        .await
+        .unwrap()
+        .body
+        .unwrap();
     let refused = begin(&fronts.at[0]).await.err().unwrap();
     assert!(
         refused.code() == Code::Unavailable && refused.message().contains("an import is under way"),

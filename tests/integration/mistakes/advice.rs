@@ -2,8 +2,9 @@
 //! replicas.
 
 use futures::TryStreamExt as _;
+use kontiki::admin::Severity;
 use kontiki::testing::Cluster;
-use kontiki::{ErrorKind, ScanOptions, Severity, Version, WriteBatch};
+use kontiki::{ErrorKind, ScanOptions, Version, WriteBatch};
 use kontiki_tests::progress::level_risen;
 use tokio::time::sleep;
 
@@ -34,7 +35,7 @@ fn calls_across_partitions_work_after_a_clock_was_a_year_ahead() {
         let rows: Vec<_> = cluster.client().await?.scan(ScanOptions::all()).try_collect().await?;
         assert_eq!(rows.len(), 5);
 
-        let beyond = client.advance_clock("a", Version::from_ms(ahead.ms() + 1000)).await;
+        let beyond = client.rpc().advance_clock("a", Version::from_ms(ahead.ms() + 1000)).await;
         assert_eq!(beyond.map_err(|error| error.kind()).err(), Some(ErrorKind::Version));
         let problems = client.problems().await?;
         let listed = problems

@@ -5,9 +5,10 @@
 use std::collections::BTreeSet;
 
 use futures::TryStreamExt as _;
+use kontiki::admin::{Problem, ReplicaCheck};
 use kontiki::testing::dice::Dice;
 use kontiki::testing::{Builder, Cluster, Outcome};
-use kontiki::{NodeId, Problem, ReplicaCheck, ScanOptions};
+use kontiki::{NodeId, ScanOptions};
 use tokio::time::sleep;
 
 use super::{NOTICED_WITHIN, Operator, SECOND, VALUE};

@@ -6,9 +6,10 @@
 
 use std::time::Duration;
 
+use kontiki::NodeId;
+use kontiki::admin::{ClusterId, PartitionId, Problem, Severity};
 use kontiki::testing::dice::Dice;
 use kontiki::testing::{Cluster, Outcome};
-use kontiki::{ClusterId, NodeId, PartitionId, Problem, Severity};
 use kontiki_storage::disk::Disk as _;
 use tokio::time::sleep;
 

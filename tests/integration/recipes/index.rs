@@ -1,8 +1,9 @@
 //! Indexes: lookups, uniqueness, misuse, repair, and large tables.
 
 use futures::future::join_all;
+use kontiki::admin::NamespaceChange;
 use kontiki::testing::Cluster;
-use kontiki::{Client, Error, ErrorKind, NamespaceChange, Transaction, WriteBatch, limits};
+use kontiki::{Client, Error, ErrorKind, Transaction, WriteBatch, limits};
 use kontiki_recipes::{Index, MismatchKind, Table, UniqueIndex, UniqueViolation};
 use serde::{Deserialize, Serialize};
 

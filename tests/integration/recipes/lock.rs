@@ -295,7 +295,10 @@ fn a_lock_is_lost_with_its_namespace() {
             let mut lost = std::pin::pin!(held.lost());
             assert!(timeout(SECOND, &mut lost).await.is_err());
             client
-                .change_namespace(kontiki::NamespaceChange::Delete { name: "team".into(), now })
+                .change_namespace(kontiki::admin::NamespaceChange::Delete {
+                    name: "team".into(),
+                    now,
+                })
                 .await?;
             Ok(timeout(SECOND, lost).await?)
         });

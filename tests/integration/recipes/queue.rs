@@ -8,11 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use futures::future::{join, try_join};
+use kontiki::admin::{NamespaceChange, QuotaChange};
 use kontiki::testing::{Cluster, Machine};
-use kontiki::{
-    Client, Error, ErrorKind, NamespaceChange, Node, QuotaChange, Row, ScanOptions, Version,
-    WriteBatch,
-};
+use kontiki::{Client, Error, ErrorKind, Node, Row, ScanOptions, Version, WriteBatch};
 use kontiki_recipes::{Lock, Queue};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};

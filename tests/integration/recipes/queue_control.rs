@@ -7,8 +7,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::try_join_all;
+use kontiki::admin::key;
 use kontiki::testing::{Cluster, Outcome};
-use kontiki::{Client, Error, ErrorKind, NodeId, WriteBatch, key};
+use kontiki::{Client, Error, ErrorKind, NodeId, WriteBatch};
 use kontiki_recipes::{Job, JobFailure, JobState, Queue, WorkerReport};
 use tokio::time::{sleep, timeout};
 

@@ -4,8 +4,9 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use futures::future::try_join_all;
+use kontiki::admin::QuotaChange;
 use kontiki::testing::{Cluster, Outcome};
-use kontiki::{Client, QuotaChange, WriteBatch};
+use kontiki::{Client, WriteBatch};
 use kontiki_recipes::Queue;
 use tokio::time::sleep;
 

@@ -3,10 +3,9 @@
 use std::cell::RefCell;
 use std::time::{Duration, UNIX_EPOCH};
 
+use kontiki::admin::{NamespaceChange, QuotaChange};
 use kontiki::testing::{Cluster, Outcome};
-use kontiki::{
-    Client, Error, ErrorKind, NamespaceChange, QuotaChange, ReadLevel, ScanOptions, WriteBatch,
-};
+use kontiki::{Client, Error, ErrorKind, ReadLevel, ScanOptions, WriteBatch};
 use kontiki_recipes::{JobState, Queue};
 use tokio::time::{sleep, timeout};
 

@@ -3,8 +3,9 @@
 use std::cell::RefCell;
 
 use futures::future::try_join_all;
+use kontiki::WriteBatch;
+use kontiki::admin::QuotaChange;
 use kontiki::testing::Cluster;
-use kontiki::{QuotaChange, WriteBatch};
 use kontiki_recipes::{JobFailure, JobState, Queue};
 use tokio::time::sleep;
 

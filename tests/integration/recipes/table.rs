@@ -3,8 +3,9 @@
 use std::ops::Bound;
 
 use futures::StreamExt as _;
+use kontiki::admin::{NamespaceChange, QuotaChange};
 use kontiki::testing::{Cluster, Machine};
-use kontiki::{Error, ErrorKind, NamespaceChange, QuotaChange};
+use kontiki::{Error, ErrorKind};
 use kontiki_recipes::{
     Codec, CodecError, Query, Table, TableEvent, TableNeedsVersion, TableStream, TableUpdate,
     UndecodableRow,

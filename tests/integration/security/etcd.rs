@@ -3,8 +3,9 @@
 
 use futures::{StreamExt as _, stream};
 use kontiki::access::Right;
-use kontiki::pinned::{Call, Freshness, Op, Query, Range};
-use kontiki::{CallError, KeyRange};
+use kontiki::admin::KeyRange;
+use kontiki::error::CallError;
+use kontiki_client::rpc::pinned::{Call, Freshness, Op, Query, Range};
 use kontiki_etcd::pb::etcdserverpb::watch_request::RequestUnion;
 use kontiki_etcd::pb::etcdserverpb::{self as pb, request_op};
 use kontiki_tests::processes::DEADLINE;
@@ -125,10 +126,10 @@ async fn callers_have_their_rights_at_every_node() {
     }
     let reader = &callers[2].0;
     let root = channel_to(cluster.nodes[0].etcd_addr().unwrap(), &callers[5].0);
-    let beside = cluster.client(reader.token.as_ref().unwrap()).await.in_namespace(id);
+    let beside = cluster.client(reader.token.as_ref().unwrap()).await.rpc().in_namespace(id);
     let all = Query::Read(Op::Range(Range { range: KeyRange::all(), ..Range::default() }).into());
     assert!(matches!(
-        beside.pinned(Call::Query(all, Freshness::Linearizable)).await,
+        beside.rpc().pinned(Call::Query(all, Freshness::Linearizable)).await,
         Err(CallError::Denied(_))
     ));
 

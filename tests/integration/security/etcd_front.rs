@@ -4,7 +4,8 @@
 use kontiki::Node;
 use kontiki::access::Right;
 use kontiki_backup::Restore;
-use kontiki_client::{Dial as _, TcpDial};
+use kontiki_client::Dial as _;
+use kontiki_client::dial::TcpDial;
 use kontiki_etcd::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use kontiki_tests::processes::DEADLINE;
 use kontiki_tls::Credentials;

@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use kontiki::access::Right;
-use kontiki::{CallReport, ErrorKind, Stage, explained};
+use kontiki::admin::{CallReport, Stage};
+use kontiki::{ErrorKind, explained};
 use kontiki_proto::v1::kv_client::KvClient;
 use kontiki_proto::{EXPLAIN_METADATA, convert, v1};
 use tonic::Request;

@@ -4,9 +4,10 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use kontiki::{Certificates, ClientOptions, Pem, Secret, TcpDial};
-use kontiki_client::request::GetMap;
-use kontiki_client::{EndpointExt as _, Remote};
+use kontiki::dial::TcpDial;
+use kontiki::{Certificates, ClientOptions, Pem, Secret};
+use kontiki_client::rpc::request::GetMap;
+use kontiki_client::rpc::{EndpointExt as _, Remote};
 use kontiki_tests::load::{self, Load};
 use kontiki_tests::ports::free_addr;
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE, Server};

@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kontiki::access::{AccessChange, Caller, OnBehalf, Right, UserKey};
-use kontiki::{
-    Bytes, CallError, ChangesOptions, Client, Denial, Error, ErrorKind, KeyRange, NamespaceId,
-    PartitionId, ReadLevel, ScanOptions, Version, WatchOptions, key,
-};
+use kontiki::admin::{ChangesOptions, KeyRange, NamespaceId, PartitionId, key};
+use kontiki::error::{CallError, Denial};
+use kontiki::{Bytes, Client, Error, ErrorKind, ReadLevel, ScanOptions, Version, WatchOptions};
 use kontiki_proto::v1::diagnostics_client::DiagnosticsClient;
 use kontiki_proto::v1::kv_client::KvClient;
 use kontiki_proto::v1::leases_client::LeasesClient;
@@ -186,7 +185,7 @@ async fn by_client(client: &Client, call: Call, at: Version) -> char {
         Call::Delete(key) => client.delete(key).await.map(drop),
         Call::DeleteRange(start, end) => client.delete_range(start, end).await.map(drop),
         Call::Write(part, key) => client.write(write(part, key).into()).await.map(drop),
-        Call::Clock => client.advance_clock("b/1", at).await.map(drop),
+        Call::Clock => client.rpc().advance_clock("b/1", at).await.map(drop),
         Call::Session => client.open_session("b/1").await.map(drop),
         Call::Watch(start, end) => {
             let watch = client.watch(WatchOptions::range(start, end).after_version(at));
@@ -195,6 +194,7 @@ async fn by_client(client: &Client, call: Call, at: Version) -> char {
         Call::Lifetimes(start, end) => client.lifetimes(start, end, at).await.map(drop),
         Call::Ttl(key) => client.ttl(key).await.map(drop),
         Call::Renew(at) => client
+            .rpc()
             .renew_leases(&[LeaseRef { id: LeaseId(4), at: internal(at) }], false)
             .await
             .map(drop),

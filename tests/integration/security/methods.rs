@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use futures::{StreamExt as _, stream};
 use kontiki::access::{AccessChange, Mode, Right};
+use kontiki::admin::StoreId;
 use kontiki::env::Env;
-use kontiki::{Certificates, Pem, StoreId};
+use kontiki::{Certificates, Pem};
 use kontiki_proto::v1::peer_client::PeerClient;
 use kontiki_proto::{FILE_DESCRIPTOR_SET, v1};
 use kontiki_tls::{Credentials, NodeCredentials};

@@ -50,8 +50,9 @@ use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use kontiki::access::Grant;
-use kontiki::{Client, ClientOptions, Dial as _, Node, NodeBuilder, Secret, TcpDial, UserToken};
-use kontiki_client::Remote;
+use kontiki::dial::TcpDial;
+use kontiki::{Client, ClientOptions, Dial as _, Node, NodeBuilder, Secret, UserToken};
+use kontiki_client::rpc::Remote;
 use kontiki_tests::ports::free_addr;
 use kontiki_tests::processes::DEADLINE;
 use kontiki_tls::Credentials;

@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use kontiki::access::Right;
-use kontiki::{
-    CallError, ErrorKind, NamespaceChange, NamespaceId, QuotaChange, Reject, ScanOptions,
-    WatchOptions, key,
-};
-use kontiki_client::request::{FollowMap, GetMap, OpenSession};
-use kontiki_client::{Endpoint as _, EndpointExt as _};
+use kontiki::admin::{NamespaceChange, NamespaceId, QuotaChange, key};
+use kontiki::error::{CallError, Reject};
+use kontiki::{ErrorKind, ScanOptions, WatchOptions};
+use kontiki_client::rpc::request::{FollowMap, GetMap, OpenSession};
+use kontiki_client::rpc::{Endpoint as _, EndpointExt as _};
 use kontiki_proto::v1::{self, kv_client::KvClient};
 use kontiki_tests::processes::DEADLINE;
 use kontiki_types::command::Route;
@@ -69,7 +68,7 @@ async fn a_team_has_its_namespace_and_nothing_of_the_others() {
             .all(|id| id == own)
     );
     for id in [NamespaceId::DEFAULT, foreign] {
-        let other = billing.in_namespace(id);
+        let other = billing.rpc().in_namespace(id);
         let kinds = [
             other.get("salary/ann").await.err(),
             other.put("salary/ann", "2").await.err(),

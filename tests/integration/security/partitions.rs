@@ -2,7 +2,8 @@
 //! store may split or merge.
 
 use kontiki::access::Right;
-use kontiki::{ErrorKind, SettingsChange, WriteBatch};
+use kontiki::admin::SettingsChange;
+use kontiki::{ErrorKind, WriteBatch};
 use kontiki_tests::processes::DEADLINE;
 
 use super::Closed;

@@ -95,7 +95,7 @@ async fn a_password_identifies_a_user_of_the_cluster_and_disabling_opens_nothing
                 .await,
         )
         .await;
-    assert!(native.in_namespace(keys.namespace_id()).get("app/1").await.unwrap().is_some());
+    assert!(native.rpc().in_namespace(keys.namespace_id()).get("app/1").await.unwrap().is_some());
     assert_eq!(native.get("app/1").await.unwrap_err().kind(), ErrorKind::Denied);
     assert_eq!(read(&app, "other").await, 0);
     assert!(run_as_root(&cluster, &["user", "list"]).await.expect_ok().contains("role app"));
@@ -229,10 +229,13 @@ async fn no_stranger_reads_during_the_import_of_a_protected_etcd() {
     // protect the keys.
     let addrs = [cluster.nodes[0].addr().to_owned()];
     program::run_at(&addrs, &import).await.expect_failure(2, &["this caller would be locked out"]);
-    assert!(!cluster.root.logins().await.unwrap().is_used(), "a refused import changes nothing");
+    assert!(
+        !cluster.root.rpc().logins().await.unwrap().is_used(),
+        "a refused import changes nothing"
+    );
 
     let etcd = connect(&cluster, 0, false);
-    let native = Client::connect(addrs).await.unwrap().in_namespace(keys.namespace_id());
+    let native = Client::connect(addrs).await.unwrap().rpc().in_namespace(keys.namespace_id());
     let finds_nothing = async || {
         let found = etcd.call("KV.Range", json!({ "key": "app/1", "serializable": true })).await;
         assert!(

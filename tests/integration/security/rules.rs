@@ -4,12 +4,11 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use kontiki::access::{AccessChange, Mode, Right};
-use kontiki::{
-    CallError, Client, ErrorKind, NamespaceId, Node, NodeId, PartitionId, ReadLevel, ScanOptions,
-    Token, UserToken, Version, key,
-};
-use kontiki_client::request::ChangeAccess;
-use kontiki_client::{Endpoint as _, EndpointExt as _};
+use kontiki::admin::{NamespaceId, PartitionId, key};
+use kontiki::error::CallError;
+use kontiki::{Client, ErrorKind, Node, NodeId, ReadLevel, ScanOptions, Token, UserToken, Version};
+use kontiki_client::rpc::request::ChangeAccess;
+use kontiki_client::rpc::{Endpoint as _, EndpointExt as _};
 use kontiki_tests::processes::DEADLINE;
 use kontiki_types::Read;
 use kontiki_types::command::Route;
@@ -48,9 +47,11 @@ async fn a_revocation_reaches_a_node_without_the_system_partition_by_itself_and_
     read_at(&cluster, other, Some(&token), any_age()).await.unwrap();
 
     leader
-        .change_access(
-            AccessChange::Revoke { user: user.clone(), grants: grants.clone() },
-            granted,
+        .send(
+            ChangeAccess {
+                change: AccessChange::Revoke { user: user.clone(), grants: grants.clone() },
+                after: granted,
+            },
             DEADLINE,
         )
         .await
@@ -135,8 +136,11 @@ async fn a_user_deletes_no_part_of_a_forbidden_range_and_moves_no_clock_far() {
     );
 
     let tomorrow = Version::from_ms(now.ms() + 86_400_000);
-    assert_eq!(ann.advance_clock("b/1", tomorrow).await.unwrap_err().kind(), ErrorKind::Version);
-    cluster.root.advance_clock("z", tomorrow).await.unwrap();
+    assert_eq!(
+        ann.rpc().advance_clock("b/1", tomorrow).await.unwrap_err().kind(),
+        ErrorKind::Version
+    );
+    cluster.root.rpc().advance_clock("z", tomorrow).await.unwrap();
     let rows: Vec<_> = ann
         .scan(ScanOptions::prefix("b/"))
         .try_collect()

@@ -5,7 +5,8 @@ use std::io;
 use std::sync::Arc;
 
 use futures::future::{BoxFuture, join_all, try_join_all};
-use kontiki::{Certificates, Dial, Error, Io, Node, Pem, TcpDial};
+use kontiki::dial::{Io, TcpDial};
+use kontiki::{Certificates, Dial, Error, Node, Pem};
 use kontiki_tests::ports::free_addr;
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE};
 use kontiki_tls::{Credentials, Guard, Tls};

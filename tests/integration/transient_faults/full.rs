@@ -7,7 +7,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki::{Bytes, Client, ErrorKind, Severity, WriteBatch};
+use kontiki::admin::Severity;
+use kontiki::{Bytes, Client, ErrorKind, WriteBatch};
 use kontiki_launcher::{ensure, eventually};
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE, Server, figure};
 use kontiki_tests::program;

@@ -15,7 +15,9 @@ use std::task::{Context, Poll, Waker, ready};
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, pending};
-use kontiki_client::{Dial, Io, Names};
+use kontiki_client::Dial;
+use kontiki_client::dial::Io;
+use kontiki_client::rpc::Names;
 use kontiki_server::env::Env;
 use kontiki_testing::SimulatedDial;
 use kontiki_testing::links::{Set, has};

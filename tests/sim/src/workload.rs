@@ -42,7 +42,8 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 use kontiki_checker::history::{ListOp, Operation, Outcome, Recorder, Ticket, Transaction};
-use kontiki_client::{Client, ClientOptions, Dial, Replication, UserToken};
+use kontiki_client::admin::Replication;
+use kontiki_client::{Client, ClientOptions, Dial, UserToken};
 use kontiki_scenarios::{CALL_TIMEOUT, Observations, Setting, etcd, expiry, recipes, watchers};
 use kontiki_testing::machines::{Ended, PORT};
 use kontiki_types::{NodeId, PartitionId, PartitionMap};

@@ -110,11 +110,12 @@ fn etcd_comparisons_that_would_read_too_much_are_refused() {
                 Txn::from(Block { compares, success: vec![Op::Put(put)], ..Block::default() });
             Call::Change(PinnedStep { request: None, change: Change::Txn(txn) })
         };
-        client.pinned(put_if(Vec::new())).await.expect("puts");
+        client.rpc().pinned(put_if(Vec::new())).await.expect("puts");
 
         for range in [KeyRange::of_key(b"blob/1"), KeyRange::all()] {
             let exists = Compare { range, relation: Relation::Greater, target: Target::Version(0) };
             let error = client
+                .rpc()
                 .pinned(put_if(vec![exists.clone(); 1000]))
                 .await
                 .expect_err("it would read a gigabyte");
@@ -123,8 +124,11 @@ fn etcd_comparisons_that_would_read_too_much_are_refused() {
                 "{error}"
             );
 
-            let answer =
-                client.pinned(put_if(vec![exists; 20])).await.expect("it is within the limit");
+            let answer = client
+                .rpc()
+                .pinned(put_if(vec![exists; 20]))
+                .await
+                .expect("it is within the limit");
             assert!(answer.body.is_ok(), "{answer:?}");
         }
         Ok(())

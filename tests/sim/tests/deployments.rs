@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use kontiki_client::{Client, Join, NodeId, NodeState, Severity};
+use kontiki_client::admin::{NodeState, Severity};
+use kontiki_client::rpc::Join;
+use kontiki_client::{Client, NodeId};
 use kontiki_testing::machines::PORT;
 use kontiki_testing::{Cluster, Outcome};
 use kontiki_types::limits::NODES_MAX;
@@ -101,6 +103,7 @@ fn a_new_node_that_advertises_the_address_of_a_stopped_member_does_not_replace_i
 
         let refused = client
             .with_timeout(3 * SECOND)
+            .rpc()
             .join(join)
             .await
             .expect_err("the node is not at that address");
@@ -115,7 +118,7 @@ fn silent_and_empty_members_make_room_and_harm_nothing() {
     Cluster::builder().with_spares(1).run(async |cluster| {
         let client = cluster.client().await?;
         for crashed in 4..=NODES_MAX as u8 {
-            client.join(request(&cluster, format!("node-1:{crashed}"), crashed)?).await?;
+            client.rpc().join(request(&cluster, format!("node-1:{crashed}"), crashed)?).await?;
         }
 
         start_with_join(&cluster, 4).await?;

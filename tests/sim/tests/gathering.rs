@@ -106,9 +106,9 @@ fn a_transfer_does_not_outlast_its_term() {
     gathering().run(|cluster| async move {
         let client = cluster.client().await?;
         client.transfer_leader(PartitionId(2), NodeId(3)).await?;
-        client.place_leader(PartitionId(2), NodeId(3), NodeId(2)).await?;
+        client.rpc().place_leader(PartitionId(2), NodeId(3), NodeId(2)).await?;
         sleep(SECOND / 4).await;
-        client.place_leader(PartitionId(2), NodeId(2), NodeId(3)).await?;
+        client.rpc().place_leader(PartitionId(2), NodeId(2), NodeId(3)).await?;
         until_led_by(&cluster, 1).await
     });
 }

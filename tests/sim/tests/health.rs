@@ -10,7 +10,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_client::{Client, Severity};
+use kontiki_client::Client;
+use kontiki_client::admin::Severity;
 use kontiki_sim::outage::Outage;
 use kontiki_sim::plan::{Cuts, Plan};
 use kontiki_sim::run::run;

@@ -145,7 +145,7 @@ fn ranges_that_meet_at_the_boundary_of_two_partitions_keep_their_versions() {
     Cluster::builder().nodes(1).boundaries(["m"]).run(|cluster| async move {
         let ahead = cluster.client().await?;
         let now = ahead.put("z", "").await?;
-        ahead.advance_clock("z", Version::from_ms(now.ms() + 30_000)).await?;
+        ahead.rpc().advance_clock("z", Version::from_ms(now.ms() + 30_000)).await?;
         ahead.put("z", "").await?;
 
         let runs = Cell::new(0);

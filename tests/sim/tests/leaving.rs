@@ -5,9 +5,8 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use futures::future::{Either, select, try_join, try_join_all};
-use kontiki_client::{
-    Client, ClientOptions, Error, ErrorKind, NodeId, NodeState, Secret, WriteBatch,
-};
+use kontiki_client::admin::NodeState;
+use kontiki_client::{Client, ClientOptions, Error, ErrorKind, NodeId, Secret, WriteBatch};
 use kontiki_testing::machines::PORT;
 use kontiki_testing::{Cluster, Outcome};
 use tokio::time::sleep;

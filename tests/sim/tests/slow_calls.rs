@@ -4,7 +4,8 @@
 
 use std::time::Duration;
 
-use kontiki_client::{CallReport, Client, ErrorKind, Explanation, Stage, WriteBatch, explained};
+use kontiki_client::admin::{CallReport, Stage};
+use kontiki_client::{Client, ErrorKind, Explanation, WriteBatch, explained};
 use kontiki_raft::RaftOptions;
 use kontiki_testing::{Cluster, Outcome};
 use kontiki_types::txn::{Part, StepReply, TxnId, TxnStep};
@@ -193,7 +194,7 @@ async fn abandon_a_lock(client: &Client) -> Outcome<TxnId> {
     };
     let part =
         Part { ops: [vec![(0, Op::Put { key, value: VALUE.into() })], vec![]], ..Part::default() };
-    let reply = client.step(route, &TxnStep::Prepare { txn, anchor, part }, true).await?;
+    let reply = client.rpc().step(route, &TxnStep::Prepare { txn, anchor, part }, true).await?;
     assert!(matches!(reply, StepReply::Voted(_)), "{reply:?}");
     Ok(txn)
 }

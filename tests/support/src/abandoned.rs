@@ -33,6 +33,7 @@ pub async fn prepare(
     let (_, anchor, own) = part(client, anchor, value);
     let (participant, _, part) = part(client, other, value);
     match client
+        .rpc()
         .step(participant.route(), &TxnStep::Prepare { txn, anchor: anchor.clone(), part }, true)
         .await?
     {
@@ -55,7 +56,7 @@ pub async fn commit(client: &Client, anchor: &str, other: &str, value: &str) -> 
         let commit = TxnStep::Commit(prepare(client, anchor, other, value).await?);
         // On a stalled machine, the transaction resolver may abort the transaction first, so retry.
         if let StepReply::Decided { decision: Some(_), .. } =
-            client.step(part(client, anchor, value).0.route(), &commit, false).await?
+            client.rpc().step(part(client, anchor, value).0.route(), &commit, false).await?
         {
             return Ok(());
         }

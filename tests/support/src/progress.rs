@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kontiki::Level;
-use kontiki_client::{Client, NodeStatus};
+use kontiki_client::Client;
+use kontiki_client::admin::NodeStatus;
 use tokio::time::{Instant, sleep};
 
 /// How often the nodes are asked.

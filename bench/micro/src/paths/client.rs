@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use kontiki_bench::{Failure, workload};
-use kontiki_client::request::{OpenSession, Request, Response};
-use kontiki_client::{
-    Activity, Answer, Answers, Client, ClientOptions, Contact, Delivery, EmbeddedNode, Endpoint,
-    TcpDial, Variant,
+use kontiki_client::dial::TcpDial;
+use kontiki_client::rpc::request::{OpenSession, Request, Response};
+use kontiki_client::rpc::{
+    Activity, Answer, Answers, Contact, Delivery, EmbeddedNode, Endpoint, Variant,
 };
+use kontiki_client::{Client, ClientOptions};
 use kontiki_types::command::Route;
 use kontiki_types::partition::{even_boundaries, initial_partitions};
 use kontiki_types::read::ReadData;
@@ -161,8 +162,9 @@ impl Caller {
         let map = PartitionMap { level: Level::NEWEST, ..map };
         let options = ClientOptions { seed: Some(SEED), ..ClientOptions::default() };
         let node = Arc::new(Willing { map, value: value.clone() });
-        let client =
-            runtime.block_on(async { Client::embedded(NODE, node, Arc::new(TcpDial), options) });
+        let client = runtime.block_on(async {
+            kontiki_client::rpc::embedded_client(NODE, node, Arc::new(TcpDial), options)
+        });
         let mut caller =
             Self { runtime, client, keys: (0..1024).map(workload::key).collect(), value, turn: 0 };
         for _ in 0..caller.keys.len() {

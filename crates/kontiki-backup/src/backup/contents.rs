@@ -63,7 +63,8 @@ pub(super) async fn manifest(
     for namespace in &namespaces {
         let own = client.namespace_of(namespace);
         if map.lookup(&key::internal(namespace.id, b"")).is_some_and(Descriptor::is_pinned) {
-            let newest = own.pinned(Call::Query(Query::Members, Freshness::Linearizable)).await;
+            let newest =
+                own.rpc().pinned(Call::Query(Query::Members, Freshness::Linearizable)).await;
             pinned.insert(namespace.id, newest.map_err(Error::from)?.revision);
         } else {
             others.push(own);
@@ -135,7 +136,7 @@ async fn version_from(
 ) -> Result<Version, Error> {
     // Only warn on failure, because a cluster that accepts no writes, such as one with full disks,
     // may still be readable.
-    if let Err(error) = client.advance_clock("", least).await
+    if let Err(error) = client.rpc().advance_clock("", least).await
         && error.kind() != ErrorKind::NoNamespace
     {
         reporter.note(format!(
@@ -158,7 +159,7 @@ async fn logins_of(
     users: &mut Users,
     reporter: &Reporter,
 ) -> Result<Logins, Error> {
-    let logins = client.logins().await?;
+    let logins = client.rpc().logins().await?;
     if logins.enabled && logins.accounts.is_empty() {
         reporter.note(
             "the backup holds no users of etcd, and restores as a closed cluster: they need admin \
@@ -175,7 +176,7 @@ async fn revoked_keys(
     client: &Client,
     reporter: &Reporter,
 ) -> Result<BTreeMap<Fingerprint, NodeId>, Error> {
-    match client.revoked_node_keys().await {
+    match client.rpc().revoked_node_keys().await {
         Err(error) if error.kind() == ErrorKind::Denied => {
             if client.map().nodes.iter().any(|node| !node.state.is_member()) {
                 reporter.note(

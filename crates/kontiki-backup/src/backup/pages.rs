@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use kontiki_client::{ChangesOptions, Client, ScanOptions};
+use kontiki_client::admin::ChangesOptions;
+use kontiki_client::{Client, ScanOptions};
 use kontiki_types::lease::Lifetime;
 use kontiki_types::namespace::{Namespace, Selection};
 use kontiki_types::pinned::{Call, Freshness, Op, Query, Range, Refusal, Revision};
@@ -172,7 +173,7 @@ fn of_pinned(client: Client, revision: Revision) -> Pages {
         let answer = loop {
             let query = Query::Read(Op::Range(asked.clone()).into());
             let answer =
-                client.pinned(Call::Query(query, Freshness::AtLeast(asked.revision))).await?;
+                client.rpc().pinned(Call::Query(query, Freshness::AtLeast(asked.revision))).await?;
             match asked.smaller_page() {
                 Some(smaller) if answer.body == Err(Refusal::AnswerTooLarge) => asked = smaller,
                 _ => break answer,

@@ -80,7 +80,7 @@ impl Targets {
     pub(crate) fn reconnect(&mut self, default: &Client) {
         self.default = default.clone();
         for client in self.clients.values_mut() {
-            *client = default.in_namespace(client.namespace_id());
+            *client = default.rpc().in_namespace(client.namespace_id());
         }
     }
 

@@ -42,7 +42,7 @@ fn revision_after(copied: Revision, now_ms: i64) -> Revision {
 
 /// Returns the current revision of the client's namespace, which must be pinned (etcd-compatible).
 pub(crate) async fn revision(client: &Client) -> Result<Revision, Error> {
-    Ok(client.pinned(Call::Query(Query::Members, Freshness::Linearizable)).await?.revision)
+    Ok(client.rpc().pinned(Call::Query(Query::Members, Freshness::Linearizable)).await?.revision)
 }
 
 /// Ensures that every later write in the client's namespace gets a version above `floor`. The
@@ -51,7 +51,7 @@ pub(crate) async fn raise_clocks(client: &Client, floor: Version) -> Result<(), 
     let id = client.namespace_id();
     let mut next = Some(Bytes::new());
     while let Some(at) = next {
-        client.advance_clock(at.clone(), floor).await?;
+        client.rpc().advance_clock(at.clone(), floor).await?;
         let end = client.map().lookup(&key::internal(id, &at)).map(|home| home.range.end.clone());
         next = end
             .filter(|end| !end.is_empty() && key::namespace_of(end) == id)

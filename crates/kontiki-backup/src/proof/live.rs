@@ -83,7 +83,8 @@ impl Reader {
             let asked = Instant::now();
             let is_partial = range.revision != revision;
             let query = Query::Read(Op::Range(range.clone()).into());
-            let answer = self.client.pinned(Call::Query(query, Freshness::Linearizable)).await?;
+            let answer =
+                self.client.rpc().pinned(Call::Query(query, Freshness::Linearizable)).await?;
             range = match (answer.into_page(), range.smaller_page()) {
                 (Ok(page), _) => {
                     let next = range.next_page(&page);

@@ -3,7 +3,8 @@
 //! would be applied twice. The history is gone too, so a watch from an old version would miss
 //! deletes.
 
-use kontiki::{Error, ErrorKind, Node, PartitionId, Version};
+use kontiki::admin::PartitionId;
+use kontiki::{Error, ErrorKind, Node, Version};
 use tokio::time::{Instant, sleep};
 
 use super::{NODE_TIMEOUT, POLL_EVERY};

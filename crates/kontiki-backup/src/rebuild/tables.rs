@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use kontiki::admin::offline::Loader;
 use kontiki::env::Env;
-use kontiki::offline::Loader;
 use kontiki_types::{Error, NamespaceId, Version, key};
 
 use super::place::TargetDir;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use kontiki::offline::Partitioning;
+use kontiki::admin::offline::Partitioning;
 use kontiki_types::access::Mode;
 use kontiki_types::{ClusterId, Error, Level};
 

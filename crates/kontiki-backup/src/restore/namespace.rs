@@ -6,7 +6,8 @@ use std::fmt;
 use std::hash::{BuildHasher as _, RandomState};
 
 use futures::future::BoxFuture;
-use kontiki_client::{AccessChanged, Client};
+use kontiki_client::Client;
+use kontiki_client::admin::AccessChanged;
 use kontiki_etcd::import::Target;
 use kontiki_types::access::Mode;
 use kontiki_types::namespace::{
@@ -71,7 +72,7 @@ pub struct RestoredNamespace {
 /// Checks that the cluster denies unauthenticated callers access to the keys of pinned
 /// (etcd-compatible) namespaces.
 async fn check_protected(client: &Client) -> Result<(), Error> {
-    if client.logins().await?.enabled || client.users().await?.mode == Mode::Closed {
+    if client.rpc().logins().await?.enabled || client.users().await?.mode == Mode::Closed {
         return Ok(());
     }
     Err(usage(

@@ -25,8 +25,11 @@ type Contents = BTreeMap<Bytes, Bytes>;
 
 /// Makes a change, and returns the revision after it.
 async fn change(client: &Client, change: Change) -> i64 {
-    let answer =
-        client.pinned(Call::Change(PinnedStep { request: None, change })).await.expect("answered");
+    let answer = client
+        .rpc()
+        .pinned(Call::Change(PinnedStep { request: None, change }))
+        .await
+        .expect("answered");
     answer.body.expect("made");
     answer.revision
 }
@@ -53,6 +56,7 @@ fn delete(start: impl Into<Bytes>, end: impl Into<Bytes>) -> Change {
 async fn served(client: &Client) -> Contents {
     let all = Query::Read(Op::Range(Range { range: KeyRange::all(), ..Range::default() }).into());
     let page = client
+        .rpc()
         .pinned(Call::Query(all, Freshness::Linearizable))
         .await
         .expect("answered")

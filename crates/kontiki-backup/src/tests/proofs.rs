@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use kontiki::Node;
-use kontiki_client::health::Health;
+use kontiki_client::rpc::health::Health;
 use kontiki_client::{Client, WriteBatch};
 use kontiki_types::namespace::{NamespaceChange, QuotaChange};
 use kontiki_types::pinned::{Call, Change, Op, PinnedStep, Put};
@@ -39,8 +39,11 @@ async fn falsify(dir: &Location, change: fn(&mut Vec<Entry>)) {
 }
 
 async fn change(etcd: &Client, change: Change) -> i64 {
-    let answer =
-        etcd.pinned(Call::Change(PinnedStep { request: None, change })).await.expect("answered");
+    let answer = etcd
+        .rpc()
+        .pinned(Call::Change(PinnedStep { request: None, change }))
+        .await
+        .expect("answered");
     answer.body.expect("made");
     answer.revision
 }

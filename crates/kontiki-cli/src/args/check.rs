@@ -1,7 +1,7 @@
 //! The arguments of `check`.
 
 use clap::Args;
-use kontiki::PartitionId;
+use kontiki::admin::PartitionId;
 
 use crate::values;
 

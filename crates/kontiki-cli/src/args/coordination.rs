@@ -4,7 +4,8 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use kontiki::{LeaseId, Mark, Reject, limits};
+use kontiki::error::Reject;
+use kontiki::{LeaseId, Mark, limits};
 
 use super::shared::RangeArgs;
 use crate::text::bare;

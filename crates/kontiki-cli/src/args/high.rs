@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
+use kontiki::admin::{NamespaceChange, PartitionId, key};
 use kontiki::namespace::DEFAULT_NAME;
-use kontiki::{Increment, NamespaceChange, PartitionId, ReadLevel, Version, WatchOptions, key};
+use kontiki::{Increment, ReadLevel, Version, WatchOptions};
 
 use super::access::{AccessCommand, CertCommand, UserCommand};
 use super::backup::{BackupArgs, BackupCommand, VerifyArgs};

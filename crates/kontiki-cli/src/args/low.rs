@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args, Parser, Subcommand, ValueEnum};
-use kontiki::{Level, PartitionId, ReadLevel, limits};
+use kontiki::admin::PartitionId;
+use kontiki::{Level, ReadLevel, limits};
 
 use super::access::{AccessCommand, CertCommand, UserCommand};
 use super::backup::{BackupArgs, ChoiceArgs};

@@ -1,8 +1,10 @@
 //! The command `namespace`, and the names and quotas that it accepts.
 
 use clap::{Args, Subcommand};
+use kontiki::admin::{NamespaceChange, QuotaChange, Quotas};
+use kontiki::error::Reject;
+use kontiki::limits;
 use kontiki::namespace::check_name;
-use kontiki::{NamespaceChange, QuotaChange, Quotas, Reject, limits};
 
 use crate::values::amounts;
 

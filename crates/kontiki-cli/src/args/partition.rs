@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
-use kontiki::{NamespaceId, PartitionSettings, SettingsChange, SplitLimit, key, limits};
+use kontiki::admin::{NamespaceId, PartitionSettings, SettingsChange, SplitLimit, key};
+use kontiki::limits;
 
 use crate::encoding::Encoding;
 use crate::failure::Failure;

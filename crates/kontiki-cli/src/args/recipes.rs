@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{Args, Subcommand, ValueEnum};
-use kontiki::key;
+use kontiki::admin::key;
 use kontiki_recipes::inspect::parse_tuple;
 
 use crate::paths;

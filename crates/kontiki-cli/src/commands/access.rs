@@ -8,7 +8,7 @@ use kontiki::access::{
     AccessChange, AccessStatus, AuditRow, EXPIRY_WARNING_MS, Mode, Refusals, Right, relative_time,
 };
 use kontiki::{Client, Error, ErrorKind, NodeId};
-use kontiki_client::health::{Health, Member};
+use kontiki_client::rpc::health::{Health, Member};
 use serde_json::{Value, json};
 
 use super::user::apply;

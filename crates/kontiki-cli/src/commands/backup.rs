@@ -5,7 +5,7 @@ use indicatif::ProgressBar;
 use kontiki::Client;
 use kontiki::access::relative_time;
 use kontiki_backup::{Backup, Compared, Copied, Listed, Location, Restore, Summary};
-use kontiki_client::health::Health;
+use kontiki_client::rpc::health::Health;
 use serde_json::{Value, json};
 
 use super::import::bar;

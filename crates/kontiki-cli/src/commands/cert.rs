@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kontiki::access::check_user_name;
-use kontiki::{Client, Issued, Secret};
+use kontiki::admin::Issued;
+use kontiki::{Client, Secret};
 use serde_json::json;
 
 use super::access::now_ms;

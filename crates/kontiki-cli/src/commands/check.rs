@@ -3,7 +3,8 @@
 
 use bytes::Bytes;
 use indicatif::ProgressBar;
-use kontiki::{CheckedSpan, Client, Error, ErrorKind, Finding, Level, NodeId, PartitionId, Role};
+use kontiki::admin::{CheckedSpan, Finding, PartitionId, Role};
+use kontiki::{Client, Error, ErrorKind, Level, NodeId};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use kontiki::{
-    BoundaryReason, Descriptor, Error, Figures, Hot, KeyRange, NamespaceId, NodeId, NodeInfo,
-    PartitionId, PartitionSettings, ReplicaReport, Role, SplitLimit, key,
+use kontiki::admin::{
+    BoundaryReason, Descriptor, Figures, Hot, KeyRange, NamespaceId, NodeInfo, PartitionId,
+    PartitionSettings, ReplicaReport, Role, SplitLimit, key,
 };
-use kontiki_client::health::{Health, Partition};
-use kontiki_client::{Client, NodeStatus, PartitionStatus, Problem, Severity};
+use kontiki::{Error, NodeId};
+use kontiki_client::Client;
+use kontiki_client::admin::{NodeStatus, PartitionStatus, Problem, Severity};
+use kontiki_client::rpc::health::{Health, Partition};
 use serde_json::{Map, Value, json};
 
 use super::{access, backup, doctor, findings};
@@ -186,7 +188,7 @@ impl<'a> View<'a> {
     /// `n1 412, n2 412, n3 410 (-2)`.
     fn progress(&self) -> String {
         let committed = self.replicas.values().map(|p| p.committed_index).max().unwrap_or_default();
-        let of = |replica: &kontiki::Replica| {
+        let of = |replica: &kontiki::admin::Replica| {
             let node = match replica.role {
                 Role::Voter => replica.node.to_string(),
                 other => format!("{} {}", replica.node, role(other)),

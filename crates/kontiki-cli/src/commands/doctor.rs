@@ -1,7 +1,8 @@
 //! `doctor`: the cluster's list of problems. Their texts come from the nodes, so control characters
 //! in them are escaped.
 
-use kontiki::{Client, Problem, Severity};
+use kontiki::Client;
+use kontiki::admin::{Problem, Severity};
 use serde_json::{Value, json};
 
 use crate::encoding::Encoding;

@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kontiki::access::Mode;
-use kontiki::{Certificates, Client, Dial, ErrorKind, EtcdOptions, Pem, TcpDial};
+use kontiki::dial::TcpDial;
+use kontiki::{Certificates, Client, Dial, ErrorKind, EtcdOptions, Pem};
 use kontiki_etcd::import::{self, Imported, Progress, Source, SourceOptions, Users};
 use nix::sys::signal::Signal;
 use serde_json::json;

@@ -41,7 +41,7 @@ fn describe(mut explanation: Explanation, format: OutputFormat) -> String {
 mod tests {
     use std::time::Duration;
 
-    use kontiki::CallReport;
+    use kontiki::admin::CallReport;
 
     use super::*;
 

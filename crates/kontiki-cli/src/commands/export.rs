@@ -6,7 +6,8 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
-use kontiki::{ErrorKind, Fault, Lifetime, ReadLevel, Row};
+use kontiki::error::Fault;
+use kontiki::{ErrorKind, Lifetime, ReadLevel, Row};
 use kontiki_backup::shared::lifetimes;
 use kontiki_client::{Client, ScanOptions};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _, BufWriter};

@@ -1,7 +1,7 @@
 //! Presents the findings of replica checks for `check` and `partitions`. The text of a finding
 //! comes from a node, so control characters in it are escaped.
 
-use kontiki::{Finding, PartitionId, Replica};
+use kontiki::admin::{Finding, PartitionId, Replica};
 use serde_json::{Value, json};
 
 use crate::encoding::Encoding;
@@ -73,7 +73,8 @@ pub fn to_json(finding: &Finding) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use kontiki::{NodeId, ReplicaId, Role};
+    use kontiki::NodeId;
+    use kontiki::admin::{ReplicaId, Role};
 
     use super::*;
 

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::CommandFactory as _;
-use kontiki::{Error, ErrorKind, PartitionMap, key};
+use kontiki::admin::{PartitionMap, key};
+use kontiki::{Error, ErrorKind};
 use kontiki_client::Client;
 use tokio::time::sleep;
 
@@ -137,7 +138,7 @@ fn split_keys(map: &PartitionMap) -> Vec<Bytes> {
 
 #[cfg(test)]
 mod tests {
-    use kontiki::{Descriptor, KeyRange, NamespaceId, PartitionId};
+    use kontiki::admin::{Descriptor, KeyRange, NamespaceId, PartitionId};
 
     use super::*;
 

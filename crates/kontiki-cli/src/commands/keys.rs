@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
-use kontiki::{
-    AddRefusal, CallError, Error, Increment, OpResult, ReadLevel, Reject, Row, Ttl, limits,
-};
+use kontiki::error::{CallError, Reject};
+use kontiki::{AddRefusal, Error, Increment, OpResult, ReadLevel, Row, Ttl, limits};
 use kontiki_client::{Client, ScanOptions, WriteBatch};
 use serde_json::{Map, Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
@@ -246,7 +245,7 @@ pub async fn delete_range(
     force: bool,
 ) -> Result<(), Stop> {
     table_guard::guard_range(client, &span, force).await?;
-    let count = client.delete_pages(span.start, span.end).await?.value;
+    let count = client.rpc().delete_pages(span.start, span.end).await?.value;
     output.confirm(
         || format!("deleted {count} {}", if count == 1 { "key" } else { "keys" }),
         || json!({ "deleted": count }),

@@ -6,9 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use kontiki::CallError;
-use kontiki_client::request::GetHealth;
-use kontiki_client::{ClientOptions, Dial, EndpointExt as _, Io, Remote, TcpDial};
+use kontiki::error::CallError;
+use kontiki_client::dial::{Io, TcpDial};
+use kontiki_client::rpc::request::GetHealth;
+use kontiki_client::rpc::{EndpointExt as _, Remote};
+use kontiki_client::{ClientOptions, Dial};
 use serde_json::json;
 use tokio::time::Instant;
 

@@ -1,8 +1,9 @@
 //! `namespace`: lists, creates, renames and deletes namespaces, and sets their quotas.
 
 use kontiki::access::{Mode, Right, relative_time};
+use kontiki::admin::{AccessChanged, NamespaceChange, Quotas};
 use kontiki::namespace::{Namespace, NamespaceList, Selection, Usage};
-use kontiki::{AccessChanged, Client, Error, ErrorKind, NamespaceChange, Quotas};
+use kontiki::{Client, Error, ErrorKind};
 use kontiki_backup::shared::recreate_pinned;
 use serde_json::{Value, json};
 

@@ -5,7 +5,8 @@ mod can_stop;
 
 use std::time::Duration;
 
-use kontiki::{Error, ErrorKind, NodeId, NodeInfo, NodeState, PartitionMap};
+use kontiki::admin::{NodeInfo, NodeState, PartitionMap};
+use kontiki::{Error, ErrorKind, NodeId};
 use kontiki_client::Client;
 use serde_json::json;
 use tokio::time::sleep;
@@ -204,6 +205,7 @@ pub async fn readmit(client: &Client, output: Output, node: &NodeName) -> Result
         );
     }
     if client
+        .rpc()
         .revoked_node_keys()
         .await
         .is_ok_and(|revoked| revoked.values().any(|owner| *owner == named))

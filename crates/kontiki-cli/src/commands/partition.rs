@@ -5,9 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kontiki::{
-    Descriptor, Error, ErrorKind, PartitionSettings, Reshaped, SettingsChange, SplitLimit,
-};
+use kontiki::admin::{Descriptor, PartitionSettings, Reshaped, SettingsChange, SplitLimit};
+use kontiki::{Error, ErrorKind};
 use kontiki_client::Client;
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
@@ -62,7 +61,7 @@ async fn split(client: &Client, output: Output, keys: Vec<Bytes>) -> Result<(), 
     let human = || {
         let old = done.iter().filter(|(_, reshaped)| !reshaped.changed).map(|(key, _)| {
             let right = touched.values().find(|descriptor| {
-                descriptor.range.start == kontiki::key::internal(client.namespace_id(), key)
+                descriptor.range.start == kontiki::admin::key::internal(client.namespace_id(), key)
             });
             let right = right
                 .map_or_else(|| "a partition".to_owned(), |descriptor| descriptor.id.to_string());

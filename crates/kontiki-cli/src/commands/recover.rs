@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use kontiki::access::{Mode, Policy};
-use kontiki::offline::LogEnd;
+use kontiki::admin::offline::LogEnd;
 use kontiki::{NodeId, limits};
 use kontiki_backup::shared::{Plan, TargetDir};
 use serde_json::{Value, json};

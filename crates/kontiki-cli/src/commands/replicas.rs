@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use kontiki::namespace::Selection;
-use kontiki::{
+use kontiki::admin::{
     Descriptor, KeyRange, NamespaceId, NodeState, PartitionId, PartitionMap, Replication,
 };
+use kontiki::namespace::Selection;
 use kontiki_client::Client;
 use serde_json::json;
 use tokio::time::sleep;
@@ -178,7 +178,8 @@ async fn show(client: &Client, only: Option<NamespaceId>, output: Output) -> Res
 
 #[cfg(test)]
 mod tests {
-    use kontiki::{Bytes, NodeId, NodeInfo, key};
+    use kontiki::admin::{NodeInfo, key};
+    use kontiki::{Bytes, NodeId};
 
     use super::*;
 

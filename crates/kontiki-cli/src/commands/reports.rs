@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kontiki::{CallReport, StageTime};
+use kontiki::admin::{CallReport, StageTime};
 use serde_json::{Value, json};
 
 use crate::encoding::Encoding;

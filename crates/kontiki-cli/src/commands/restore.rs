@@ -163,7 +163,7 @@ pub async fn prefix(
     let version = backup.version;
     let keys = if rows == 1 { "key" } else { "keys" };
     let place = match &asked.table {
-        Some(table) => format!("of the table `{}`", kontiki::key::escape(table.as_bytes())),
+        Some(table) => format!("of the table `{}`", kontiki::admin::key::escape(table.as_bytes())),
         None => format!("under `{}`", output.key(&asked.prefix)),
     };
     output.confirm(

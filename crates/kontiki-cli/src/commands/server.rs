@@ -4,8 +4,9 @@
 
 use std::time::Duration;
 
+use kontiki::admin::{Problem, Severity};
 use kontiki::console::Console;
-use kontiki::{Error, EtcdOptions, Node, NodeBuilder, Problem, RaftOptions, Severity};
+use kontiki::{Error, EtcdOptions, Node, NodeBuilder, RaftOptions};
 use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit, rlim_t, setrlimit};
 use nix::sys::signal::Signal;
 

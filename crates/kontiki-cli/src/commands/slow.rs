@@ -1,6 +1,7 @@
 //! `slow`: lists the recent slow calls of all members.
 
-use kontiki::{CallReport, Client, ErrorKind, Millis};
+use kontiki::admin::{CallReport, Millis};
+use kontiki::{Client, ErrorKind};
 use serde_json::{Value, json};
 
 use super::reports;
@@ -62,7 +63,8 @@ fn table(calls: &[CallReport]) -> String {
 mod tests {
     use std::time::Duration;
 
-    use kontiki::{NodeId, Stage, StageTime};
+    use kontiki::NodeId;
+    use kontiki::admin::{Stage, StageTime};
 
     use super::*;
 

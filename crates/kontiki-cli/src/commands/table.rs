@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use kontiki::{Client, Error, key};
+use kontiki::admin::key;
+use kontiki::{Client, Error};
 use kontiki_recipes::inspect::{
     IndexInfo, Kind, RowSelection, TableRow, TableSchema, TableView, UpgradeProgress, format_tuple,
 };

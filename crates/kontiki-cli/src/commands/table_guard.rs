@@ -7,7 +7,8 @@
 mod import;
 
 use bytes::Bytes;
-use kontiki::{Error, ErrorKind, key};
+use kontiki::admin::key;
+use kontiki::{Error, ErrorKind};
 use kontiki_client::{Client, WriteBatch};
 use kontiki_recipes::inspect::{
     TableKey, TablePart, TableSchema, TableView, close_indexes_in, queue_exists,

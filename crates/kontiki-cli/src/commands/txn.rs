@@ -2,7 +2,8 @@
 
 use std::cmp::Reverse;
 
-use kontiki::{Client, ErrorKind, TxnStatus};
+use kontiki::admin::TxnStatus;
+use kontiki::{Client, ErrorKind};
 use serde_json::{Value, json};
 
 use crate::log::say;
@@ -32,7 +33,7 @@ pub async fn list(client: &Client, output: Output) -> Result<(), Stop> {
     all.sort_by_key(|txn| Reverse(txn.age_ms));
     let map = client.map();
     let decider = |txn: &TxnStatus| {
-        map.lookup(&kontiki::key::internal(txn.namespace, &txn.anchor)).map(|home| home.id)
+        map.lookup(&kontiki::admin::key::internal(txn.namespace, &txn.anchor)).map(|home| home.id)
     };
     let rows = all.iter().map(|txn| {
         let age = format!("{:.1} s", txn.age_ms as f64 / 1000.0);

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kontiki::Client;
 use kontiki::access::{
     AccessChange, Fingerprint, Grant, Mode, Right, User, UserKey, Users, relative_time,
 };
+use kontiki::admin::{AccessChanged, NamespaceId};
 use kontiki::namespace::{Namespaces, Selection};
-use kontiki::{AccessChanged, Client, NamespaceId};
 use serde_json::{Map, Value, json};
 
 use crate::args::access::{GrantArgs, UserCommand};
@@ -164,7 +165,7 @@ type Roles = BTreeMap<String, BTreeSet<String>>;
 
 /// Returns the users' roles, and whether etcd's authentication is enabled.
 async fn roles_of(client: &Client) -> Result<(Roles, bool), Failure> {
-    let logins = client.logins().await?;
+    let logins = client.rpc().logins().await?;
     Ok((
         logins.accounts.into_iter().map(|(name, account)| (name, account.roles)).collect(),
         logins.enabled,

@@ -7,7 +7,7 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use kontiki::TRACE_TARGET;
+use kontiki::admin::TRACE_TARGET;
 use opentelemetry_sdk::trace::{IdGenerator as _, RandomIdGenerator, SdkTracer};
 use tracing::level_filters::LevelFilter;
 use tracing::subscriber::Interest;

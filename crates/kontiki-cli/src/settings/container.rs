@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use kontiki::{Problem, Severity};
+use kontiki::admin::{Problem, Severity};
 
 use super::ServerSettings;
 use super::file::SettingValue;

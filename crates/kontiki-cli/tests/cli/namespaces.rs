@@ -4,8 +4,9 @@
 use std::process::Stdio;
 use std::time::Duration;
 
-use kontiki::pinned::{Call, Freshness, Query};
-use kontiki::{ErrorKind, QuotaChange, Version, WatchOptions, WriteBatch};
+use kontiki::admin::QuotaChange;
+use kontiki::{ErrorKind, Version, WatchOptions, WriteBatch};
+use kontiki_client::rpc::pinned::{Call, Freshness, Query};
 use tempfile::TempDir;
 use tokio::time::timeout;
 
@@ -105,8 +106,11 @@ async fn the_revisions_under_the_name_of_a_pinned_namespace_never_go_backwards()
     ok(&server, "namespace create etcd --pinned").await;
     let client = kontiki::Client::connect([server.addr.clone()]).await.expect("connects");
     let own = client.namespace("etcd").await.expect("it is there");
-    let answer =
-        own.pinned(Call::Query(Query::Members, Freshness::Linearizable)).await.expect("it answers");
+    let answer = own
+        .rpc()
+        .pinned(Call::Query(Query::Members, Freshness::Linearizable))
+        .await
+        .expect("it answers");
     assert!(answer.revision > 1_000_000_000, "{}", answer.revision);
     assert!(!ok(&server, "namespace list").await.contains("restoring"));
 }
@@ -380,7 +384,7 @@ async fn a_namespace_is_replaced_from_a_backup_and_refuses_what_was_held_of_the_
         .await
         .expect("splits");
     let ahead = Version::from_ms(old.snapshot_version().await.expect("read").ms() + 3_600_000);
-    old.advance_clock("", ahead).await.expect("advances");
+    old.rpc().advance_clock("", ahead).await.expect("advances");
 
     let restore = format!("restore --from {dir}/base --into");
     fails(&server, &format!("{restore} orders"), 2, "or add --replace").await;
@@ -476,7 +480,7 @@ async fn rows_that_are_restored_into_another_cluster_get_versions_above_the_back
     let dir = folder.path().display();
     let source = kontiki::Client::connect([from.addr.clone()]).await.expect("connects");
     let ahead = Version::from_ms(source.put("k", "v").await.expect("written").ms() + 3_600_000);
-    source.advance_clock("", ahead).await.expect("advances");
+    source.rpc().advance_clock("", ahead).await.expect("advances");
     ok(&from, &format!("backup --to {dir}/all")).await;
     ok(&to, &format!("restore --from {dir}/all --into copy")).await;
     let target = kontiki::Client::connect([to.addr.clone()]).await.expect("connects");

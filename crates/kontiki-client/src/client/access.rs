@@ -1,25 +1,17 @@
 //! Access control: users, grants, enforcing authentication, denied requests, the audit log, and
 //! acting on behalf of other users.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::{self, BoxStream};
 use kontiki_tls::UserToken;
-use kontiki_types::access::{
-    AccessChange, AuditRow, Caller, Fingerprint, Grant, OnBehalf, Refusals, Users,
-};
-use kontiki_types::logins::{LoginChange, Logins};
+use kontiki_types::access::{AccessChange, AuditRow, Caller, Grant, OnBehalf, Refusals, Users};
 use kontiki_types::{CallError, Error, NodeId};
 
 use super::{Client, members};
-use crate::endpoint::request::{
-    ChangeAccess, ChangeLogins, GetLogins, GetRefusals, GetRevokedKeys, GetUsers, ReadAudit,
-    TypedRequest,
-};
+use crate::endpoint::request::{ChangeAccess, GetRefusals, GetUsers, ReadAudit, TypedRequest};
 
 /// How long to wait for all members to confirm that they enforce a change of the access rules.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,17 +35,8 @@ impl Client {
     /// This works for a node's embedded client and for `root`. For any other client, the calls of
     /// the clone are denied.
     pub fn acting_as(&self, user: impl Into<String>) -> Self {
-        self.on_behalf(OnBehalf { callers: vec![Caller::ActingAs(user.into())], rules_version: 0 })
-    }
-
-    /// Returns a clone for requests that a node forwards on behalf of `callers`. If this client
-    /// already acts for other callers, `callers` are appended to that list.
-    #[doc(hidden)]
-    pub fn on_behalf(&self, mut callers: OnBehalf) -> Self {
-        if let Some(before) = &self.on_behalf {
-            callers.callers.splice(..0, before.callers.iter().cloned());
-        }
-        Self { on_behalf: Some(Arc::new(callers)), ..self.clone() }
+        self.rpc()
+            .on_behalf(OnBehalf { callers: vec![Caller::ActingAs(user.into())], rules_version: 0 })
     }
 
     /// Returns the access mode and the users. An administrator sees all users, and any other caller
@@ -62,45 +45,11 @@ impl Client {
         self.ask(GetUsers { with_users: true }).await
     }
 
-    /// Returns the fingerprints of the certificate keys that were revoked because their nodes were
-    /// removed. Requires the admin permission.
-    #[doc(hidden)]
-    pub async fn revoked_node_keys(&self) -> Result<BTreeMap<Fingerprint, NodeId>, Error> {
-        self.ask(GetRevokedKeys).await
-    }
-
     /// Changes the access rules, and waits up to 5 s for all members to enforce the new rules.
     pub async fn change_access(&self, change: AccessChange) -> Result<AccessChanged, Error> {
         change.check().map_err(|reject| self.failed(reject.into()))?;
         let version = self.change_rules(|after| ChangeAccess { change, after }).await;
         Ok(self.confirmed(version.map_err(|error| self.failed(error))?).await)
-    }
-
-    /// Returns etcd's accounts and roles. A caller without the admin permission learns only whether
-    /// etcd's authentication is enabled.
-    #[doc(hidden)]
-    pub async fn logins(&self) -> Result<Logins, Error> {
-        self.ask(GetLogins).await
-    }
-
-    /// Like [`Client::change_access`], for etcd's accounts and roles.
-    #[doc(hidden)]
-    pub async fn change_logins(&self, change: LoginChange) -> Result<AccessChanged, CallError> {
-        Ok(self.confirmed(self.commit_logins(&change).await?).await)
-    }
-
-    /// Like [`Client::change_logins`], but returns the new version of the access rules without
-    /// waiting for the members.
-    #[doc(hidden)]
-    pub async fn commit_logins(&self, change: &LoginChange) -> Result<u64, CallError> {
-        self.change_rules(|after| ChangeLogins { change: change.clone(), after }).await
-    }
-
-    /// Returns whether a member confirms, within this client's timeout, that it enforces a version
-    /// of the access rules.
-    #[doc(hidden)]
-    pub async fn is_enforced_by(&self, node: NodeId, version: u64) -> bool {
-        self.router().confirms(node, version, self.call()).await
     }
 
     /// Changes the access rules or a namespace exactly once, and returns the rules' new version.

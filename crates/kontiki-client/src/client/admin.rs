@@ -1,7 +1,6 @@
 //! Operator calls: node status, leadership transfer, membership changes and replication factors.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::join_all;
 use kontiki_types::namespace::check_name;
@@ -12,8 +11,7 @@ use kontiki_types::{CallError, Error, NodeId, NodeInfo, PartitionId, PartitionMa
 use super::Client;
 use crate::endpoint::cluster_change::ClusterChange;
 use crate::endpoint::request::{
-    ChangeCluster, GetReplication, GetSlowCalls, GetStatus, ListReadmissions, Readmit, SetReplicas,
-    TransferLeader,
+    ChangeCluster, GetReplication, GetSlowCalls, ListReadmissions, Readmit, SetReplicas,
 };
 use crate::endpoint::status::NodeStatus;
 
@@ -23,22 +21,7 @@ impl Client {
     /// queried concurrently, each within the timeout of one attempt. Former members are not
     /// queried.
     pub async fn status(&self) -> Result<Vec<(NodeInfo, Result<NodeStatus, Error>)>, Error> {
-        self.status_within(|_| self.attempt_max).await
-    }
-
-    /// Like [`Client::status`], but with a shorter timeout for some members. The placement driver
-    /// uses it.
-    #[doc(hidden)]
-    pub async fn status_within(
-        &self,
-        timeout: impl Fn(NodeId) -> Duration,
-    ) -> Result<Vec<(NodeInfo, Result<NodeStatus, Error>)>, Error> {
-        let map = self.map_for_all().await?;
-        let ask = |node| {
-            let client = self.with_attempts_of(timeout(node).min(self.attempt_max));
-            async move { client.ask_node(node, GetStatus).await }
-        };
-        Ok(self.survey(&map, ask).await)
+        self.rpc().status_within(|_| self.attempt_max).await
     }
 
     /// Returns the last 128 slow calls of each member, the oldest first. The members are queried as
@@ -59,7 +42,7 @@ impl Client {
     }
 
     /// Queries all members concurrently, and returns their entries in the map with the answers.
-    async fn survey<T, F: Future<Output = Result<T, CallError>>>(
+    pub(super) async fn survey<T, F: Future<Output = Result<T, CallError>>>(
         &self,
         map: &PartitionMap,
         ask: impl Fn(NodeId) -> F,
@@ -101,20 +84,6 @@ impl Client {
             .transfer_leader(partition, to, self.call())
             .await
             .map_err(|error| self.failed(error))
-    }
-
-    /// Asks the leader `from` for a transfer that automatic placement may undo at any time.
-    #[doc(hidden)]
-    pub async fn place_leader(
-        &self,
-        partition: PartitionId,
-        from: NodeId,
-        to: NodeId,
-    ) -> Result<(), CallError> {
-        // A request that reached `to` would count there as that of an operator.
-        self.ask_node(from, TransferLeader { partition, to }).await?;
-        self.router().map.set_leader(partition, to);
-        Ok(())
     }
 }
 

@@ -67,11 +67,14 @@ impl ChangesOptions {
         self.page_bytes_max = bytes_max.clamp(1, SCAN_PAGE_BYTES_MAX);
         self
     }
+}
+
+impl TryFrom<v1::ChangesRequest> for ChangesOptions {
+    type Error = Reject;
 
     /// Builds the options from a gRPC `Kv.Changes` request that is not addressed to a particular
     /// partition.
-    #[doc(hidden)]
-    pub fn from_request(request: v1::ChangesRequest) -> Result<Self, Reject> {
+    fn try_from(request: v1::ChangesRequest) -> Result<Self, Reject> {
         let (at, changes) =
             convert::read_of_changes(v1::ChangesRequest { route: None, ..request })?.body;
         let Changes { range, after, rows_max, bytes_max } = changes;

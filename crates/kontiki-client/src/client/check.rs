@@ -2,12 +2,11 @@
 //! replicas.
 
 use bytes::Bytes;
-use kontiki_types::check::{CheckedSpan, PageReply, PageRequest};
+use kontiki_types::check::CheckedSpan;
 use kontiki_types::command::Route;
-use kontiki_types::{CallError, Descriptor, Error, KeyRange, NodeId, PartitionId, Reject};
+use kontiki_types::{Descriptor, Error, KeyRange, PartitionId, Reject};
 
 use super::Client;
-use crate::endpoint::request::CheckPage;
 
 /// A comparison of replicas in progress. It advances only while [`ReplicaCheck::next`] is awaited.
 #[derive(Debug)]
@@ -90,13 +89,7 @@ impl Client {
         Ok(ReplicaCheck { remaining, ..self.check_replicas() })
     }
 
-    /// Checks the first span of the partition that holds an internal key.
-    #[doc(hidden)]
-    pub async fn check_first_span(&self, key: &[u8]) -> Result<CheckedSpan, Error> {
-        self.check_span(key, None, false).await.map(|(_, span)| span)
-    }
-
-    async fn check_span(
+    pub(super) async fn check_span(
         &self,
         key: &[u8],
         resume: Option<&(Route, Bytes)>,
@@ -106,16 +99,5 @@ impl Client {
             .check_span(key, resume, discard_diverged, self.call())
             .await
             .map_err(|error| self.failed(error))
-    }
-
-    /// Asks one node for the digest of one page of its replica's data, on behalf of the partition's
-    /// leader.
-    #[doc(hidden)]
-    pub async fn check_page(
-        &self,
-        node: NodeId,
-        page: PageRequest,
-    ) -> Result<PageReply, CallError> {
-        self.ask_node(node, CheckPage { page }).await
     }
 }

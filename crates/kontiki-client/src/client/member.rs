@@ -36,7 +36,7 @@ impl Member {
         let own = async {
             (client.ask_node(info.id, GetProblems).await, began.elapsed().as_millis() as u64)
         };
-        let reports = client.reports_of(info.id, None);
+        let reports = client.rpc().reports_of(info.id, None);
         let (status, (own, took_ms), reports) =
             join3(client.ask_node(info.id, GetStatus), own, reports).await;
         let status = status.and_then(|status| match &own {

@@ -2,16 +2,13 @@
 
 use kontiki_types::namespace::{
     DEFAULT_NAME, Held, Namespace, NamespaceChange, NamespaceList, QuotaChange, Selection,
-    UsageQuery, Usages, check_name,
+    check_name,
 };
-use kontiki_types::{
-    CallError, Descriptor, Error, ErrorKind, KeyRange, NamespaceId, NodeId, ReadLevel, Reject,
-    Version, pinned,
-};
+use kontiki_types::{Descriptor, Error, ErrorKind, KeyRange, NamespaceId, ReadLevel, Reject};
 
 use super::Client;
 use super::access::AccessChanged;
-use crate::endpoint::request::{ChangeNamespace, GetUsages, ListNamespaces};
+use crate::endpoint::request::{ChangeNamespace, ListNamespaces};
 
 /// Namespaces.
 impl Client {
@@ -29,7 +26,7 @@ impl Client {
     /// ```
     /// # use kontiki_client::*;
     /// # async fn example(client: Client) -> Result<(), Error> {
-    /// client.create_namespace("billing", QuotaChange::default()).await?;
+    /// client.create_namespace("billing", namespace::QuotaChange::default()).await?;
     ///
     /// let billing = client.namespace("billing").await?;
     /// billing.put("invoice/7", "paid").await?;
@@ -39,14 +36,14 @@ impl Client {
     #[doc(alias = "keyspace", alias = "tenant")]
     pub async fn namespace(&self, name: &str) -> Result<Self, Error> {
         if name == DEFAULT_NAME {
-            return Ok(self.in_namespace(NamespaceId::DEFAULT));
+            return Ok(self.rpc().in_namespace(NamespaceId::DEFAULT));
         }
         check_name(name)?;
         let found = self.list_namespaces(Selection::Named(name.to_owned())).await?.namespaces.pop();
         let found = found.ok_or_else(|| {
             Error::new(ErrorKind::Internal, "the node returned no namespace for the name")
         })?;
-        Ok(Self { named_at: found.named_at, ..self.in_namespace(found.id) })
+        Ok(Self { named_at: found.named_at, ..self.rpc().in_namespace(found.id) })
     }
 
     /// Rejects a snapshot read at a version so old that this namespace's name may then have
@@ -58,10 +55,9 @@ impl Client {
         }
     }
 
-    /// Returns a client for a namespace that `Client::namespaces` has listed for this cluster.
-    #[doc(hidden)]
+    /// Returns a client for a namespace that [`Client::namespaces`] has listed for this cluster.
     pub fn namespace_of(&self, listed: &Namespace) -> Self {
-        self.in_namespace(listed.id)
+        self.rpc().in_namespace(listed.id)
     }
 
     /// Returns the id of the namespace that this client operates on.
@@ -115,24 +111,5 @@ impl Client {
         change.check().map_err(|reject| self.failed(reject.into()))?;
         let version = self.change_rules(|after| ChangeNamespace { change, after }).await;
         Ok(self.confirmed(version.map_err(|error| self.failed(error))?).await)
-    }
-}
-
-/// Internal calls for nodes.
-#[doc(hidden)]
-impl Client {
-    /// Returns a client for the namespace with this id.
-    pub fn in_namespace(&self, id: NamespaceId) -> Self {
-        Self { namespace: id.max(NamespaceId::DEFAULT), named_at: Version::ZERO, ..self.clone() }
-    }
-
-    /// Sends a request to the client's namespace, which must be pinned (etcd-compatible).
-    pub async fn pinned(&self, call: pinned::Call) -> Result<pinned::Answer, CallError> {
-        self.router().pinned(self.namespace, call, self.call()).await
-    }
-
-    /// Returns the resource usage of namespaces, as measured on one node.
-    pub async fn usages_of(&self, node: NodeId, query: &UsageQuery) -> Result<Usages, CallError> {
-        self.ask_node(node, GetUsages { query: query.clone() }).await
     }
 }

@@ -16,8 +16,8 @@ use tokio::time::timeout;
 
 use super::Client;
 use crate::dial::Dial;
-use crate::endpoint::EndpointExt as _;
 use crate::endpoint::request::GetMap;
+use crate::endpoint::{Endpoint as _, EndpointExt as _};
 use crate::options::ClientOptions;
 use crate::remote::Remote;
 

@@ -11,8 +11,9 @@ use tokio::time::{Instant, sleep};
 use super::fake::{Cluster, NODES};
 use super::options;
 use super::wire::{Pipes, TIME, the_write};
+use crate::Client;
 use crate::endpoint::Endpoint as _;
-use crate::{Client, Remote};
+use crate::rpc::Remote;
 
 const BURST: usize = 6000;
 const LATENCY: Duration = Duration::from_millis(80);

@@ -14,7 +14,8 @@ use tokio::time::{Instant, sleep, timeout};
 use super::fake::{Cluster, Fault, NODES, addr};
 use super::options;
 use super::wire::{LinkState, Pipes};
-use crate::{Client, Dial, Io};
+use crate::dial::Io;
+use crate::{Client, Dial};
 
 const NAME: &str = "kontiki:7601";
 const LEFT_WITHIN: Duration = Duration::from_secs(3);

@@ -34,8 +34,8 @@ fn futures_are_send(client: &Client) {
     is_send(&client.write(WriteBatch::new()));
     is_send(&client.scan(ScanOptions::all()));
     is_send(&client.open_session("k"));
-    is_send(&client.clock("k", ReadLevel::Linearizable));
-    is_send(&client.advance_clock("k", kontiki_types::Version(1)));
+    is_send(&client.rpc().clock("k", ReadLevel::Linearizable));
+    is_send(&client.rpc().advance_clock("k", kontiki_types::Version(1)));
     is_send(&client.status());
     is_send(&client.refresh_map());
     is_send(&client.transfer_leader(PartitionId(2), NodeId(1)));

@@ -11,7 +11,8 @@ use tokio::time::Instant;
 
 use super::fake::{Asked, Cluster};
 use super::options;
-use crate::{ChangesOptions, Client, ScanOptions};
+use crate::admin::ChangesOptions;
+use crate::{Client, ScanOptions};
 
 async fn fill(client: &Client, keys: &[&'static str]) {
     for key in keys {

@@ -40,7 +40,7 @@ async fn a_reverse_scan_does_not_skip_a_gap_of_the_map() {
     }
     let at = client.snapshot_version().await.expect("a version");
     cluster.split(2, "m", 3);
-    client.learn(&[cluster.map().get(PartitionId(2)).expect("the parent").clone()]);
+    client.rpc().learn(&[cluster.map().get(PartitionId(2)).expect("the parent").clone()]);
     let scan = client.scan(ScanOptions::all().reverse().level(ReadLevel::Snapshot(at)));
     assert_eq!(keys(&scan.try_collect::<Vec<_>>().await.expect("scans")), "za");
 }

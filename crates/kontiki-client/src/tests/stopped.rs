@@ -9,7 +9,8 @@ use tokio::time::{Instant, sleep};
 
 use super::fake::Cluster;
 use super::options;
-use crate::{ChangesOptions, Client, ScanOptions};
+use crate::admin::ChangesOptions;
+use crate::{Client, ScanOptions};
 
 #[tokio::test(start_paused = true)]
 async fn it_goes_on_with_the_other_nodes() {

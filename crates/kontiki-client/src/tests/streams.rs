@@ -12,7 +12,8 @@ use super::options;
 use super::wire::{LinkState, Pipes, TIME, connect, the_write};
 use crate::endpoint::request::GetMap;
 use crate::endpoint::{Endpoint as _, EndpointExt as _};
-use crate::{Client, Remote, WriteBatch};
+use crate::rpc::Remote;
+use crate::{Client, WriteBatch};
 
 /// Runs concurrent puts from the given number of callers, with keys spread over the partitions.
 async fn put_together(client: &Client, callers: u32, round: u32) {

@@ -14,7 +14,8 @@ use super::options;
 use super::wire::{LinkState, Pipes, TIME, connect, the_write};
 use crate::endpoint::request::GetMap;
 use crate::endpoint::{Contact, Endpoint as _, EndpointExt as _};
-use crate::{Client, ClientOptions, Remote, ScanOptions, WriteBatch};
+use crate::rpc::Remote;
+use crate::{Client, ClientOptions, ScanOptions, WriteBatch};
 
 const TUNNEL: &str = "localhost:7601";
 
@@ -215,8 +216,12 @@ async fn redirects_to_a_leader_whose_address_is_silent_refresh_the_map() {
 
     // The breakers of the old addresses open, and from then on only the client's own node is asked.
     let options = ClientOptions { breaker_open: Duration::from_secs(3600), ..options() };
-    let client =
-        Client::embedded(NodeId(1), Arc::new(cluster.node(NodeId(1))), pipes.dial(), options);
+    let client = crate::rpc::embedded_client(
+        NodeId(1),
+        Arc::new(cluster.node(NodeId(1))),
+        pipes.dial(),
+        options,
+    );
     client.put("key", "value").await.expect_err("no address of the leader is known");
 
     cluster.state().old_maps.clear();

@@ -38,9 +38,11 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::fake::{Cluster, NODES, Node, addr, internal, node_at};
 use super::options;
+use crate::dial::Io;
 use crate::endpoint::request::{AdvanceClock, GetMap, GetStatus, OpenSession, TransferLeader};
 use crate::endpoint::{Endpoint as _, EndpointExt as _};
-use crate::{Client, ClientOptions, Dial, Io, Remote, ScanOptions, WriteBatch};
+use crate::rpc::Remote;
+use crate::{Client, ClientOptions, Dial, ScanOptions, WriteBatch};
 
 /// One node's gRPC services. They handle only calls that name their partition, because a client
 /// sends no others.

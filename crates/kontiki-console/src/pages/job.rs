@@ -1,7 +1,8 @@
 //! One job of a queue, the states of jobs, and the reason why a job waits.
 
 use futures::future::try_join4;
-use kontiki_client::{Client, Error, key};
+use kontiki_client::admin::key;
+use kontiki_client::{Client, Error};
 use kontiki_recipes::{JobState, ListedJob, Queue, QueueStats};
 use maud::{Html, html};
 

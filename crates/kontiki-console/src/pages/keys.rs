@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use kontiki_client::access::Right;
+use kontiki_client::admin::key;
 use kontiki_client::namespace::Selection;
-use kontiki_client::{Client, Error, ErrorKind, ReadLevel, key};
+use kontiki_client::{Client, Error, ErrorKind, ReadLevel};
 use kontiki_recipes::inspect::{TableKey, format_tuple};
 use maud::{Html, html};
 

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use kontiki_client::{Client, Error, key};
+use kontiki_client::admin::key;
+use kontiki_client::{Client, Error};
 use kontiki_recipes::inspect::{Kind, Search};
 use maud::{Html, html};
 

@@ -1,7 +1,8 @@
 //! The namespaces, with their usage and quotas.
 
+use kontiki_client::admin::{NamespaceId, Quotas};
 use kontiki_client::namespace::{Namespace, Selection, Usage};
-use kontiki_client::{Client, Error, ErrorKind, NamespaceId, Quotas};
+use kontiki_client::{Client, Error, ErrorKind};
 use maud::{Html, html};
 
 use crate::layout::{self, Tone};

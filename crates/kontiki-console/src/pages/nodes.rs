@@ -1,6 +1,6 @@
 //! The nodes, and the round-trip times between them.
 
-use kontiki_client::key;
+use kontiki_client::admin::key;
 use maud::{Html, html};
 
 use crate::health::{self, Health};

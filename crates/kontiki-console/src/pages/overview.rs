@@ -1,6 +1,6 @@
 //! The overview page: problems, totals, the diagram of the partitions, and the nodes.
 
-use kontiki_client::{Severity, key};
+use kontiki_client::admin::{Severity, key};
 use maud::{Html, html};
 
 use super::{nodes, picture};

@@ -1,6 +1,6 @@
 //! The partitions in key order, with their state, size, load and replicas.
 
-use kontiki_client::{BoundaryReason, NamespaceId, PartitionId, key};
+use kontiki_client::admin::{BoundaryReason, NamespaceId, PartitionId, key};
 use maud::{Html, html};
 
 use super::picture;

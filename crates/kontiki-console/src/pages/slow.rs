@@ -3,7 +3,8 @@
 
 use std::cmp::Reverse;
 
-use kontiki_client::{CallReport, Client, Error, ErrorKind, Millis, StageTime};
+use kontiki_client::admin::{CallReport, Millis, StageTime};
+use kontiki_client::{Client, Error, ErrorKind};
 use maud::{Html, html};
 
 use crate::clock::now_ms;
@@ -118,7 +119,7 @@ fn described(time: &StageTime) -> Html {
 mod tests {
     use std::time::Duration;
 
-    use kontiki_client::Stage;
+    use kontiki_client::admin::Stage;
 
     use super::*;
 

@@ -2,7 +2,8 @@
 
 use futures::TryStreamExt as _;
 use futures::future::{join_all, try_join3};
-use kontiki_client::{Client, Error, ErrorKind, key};
+use kontiki_client::admin::key;
+use kontiki_client::{Client, Error, ErrorKind};
 use kontiki_recipes::inspect::{
     IndexInfo, Kind, RowSelection, TableRow, TableSchema, TableView, format_tuple, parse_tuple,
 };

@@ -2,7 +2,8 @@
 
 use std::cmp::Reverse;
 
-use kontiki_client::{Client, Error, ErrorKind, NamespaceId};
+use kontiki_client::admin::NamespaceId;
+use kontiki_client::{Client, Error, ErrorKind};
 use maud::{Html, html};
 
 use crate::layout::{self, Tone};

@@ -1,9 +1,8 @@
 //! One key: its value as text or as a hex dump, its earlier versions, and the value as a file.
 
+use kontiki_client::admin::{NamespaceId, key};
 use kontiki_client::namespace::DEFAULT_NAME;
-use kontiki_client::{
-    Client, Error, ErrorKind, NamespaceId, ReadLevel, Row, Seen, Ttl, Version, key,
-};
+use kontiki_client::{Client, Error, ErrorKind, ReadLevel, Row, Seen, Ttl, Version};
 use kontiki_recipes::inspect::{TableKey, TablePart, format_tuple};
 use maud::{Html, html};
 

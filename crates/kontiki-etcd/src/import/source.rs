@@ -6,9 +6,9 @@ use std::time::Duration;
 use http::Uri;
 use http::uri::PathAndQuery;
 use hyper_util::rt::TokioIo;
-use kontiki_client::{
-    Activity, Certificates, Credentials, Dial, Http2, KeepAlive, Monitored, unless_stalled,
-};
+use kontiki_client::admin::Credentials;
+use kontiki_client::rpc::{Activity, Http2, KeepAlive, Monitored, unless_stalled};
+use kontiki_client::{Certificates, Dial};
 use kontiki_types::{Error, ErrorKind};
 use prost::Message;
 use tokio::time::{Instant, sleep};

@@ -36,6 +36,7 @@ impl Target {
     pub(super) async fn step(&self, step: Import) -> Result<(), Error> {
         let answer = self
             .client
+            .rpc()
             .pinned(Call::Change(PinnedStep { request: None, change: Change::Import(step) }))
             .await?;
         let why = match answer.body {

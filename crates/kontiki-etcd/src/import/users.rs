@@ -118,7 +118,7 @@ fn permission(stored: &pb::Permission) -> Option<kontiki_types::logins::Permissi
 /// fails unless every member confirms it.
 async fn change(client: &Client, change: LoginChange) -> Result<(), Error> {
     let is_protection = change == LoginChange::Protect;
-    match client.change_logins(change).await?.unconfirmed.first() {
+    match client.rpc().change_logins(change).await?.unconfirmed.first() {
         Some(node) if is_protection => Err(Error::new(
             ErrorKind::Unavailable,
             format!(
@@ -138,7 +138,7 @@ async fn change_all(client: &Client, changes: Vec<LoginChange>) -> Result<(), Er
         if one == LoginChange::Protect || at + 1 == count {
             change(client, one).await?;
         } else {
-            client.commit_logins(&one).await?;
+            client.rpc().commit_logins(&one).await?;
         }
     }
     Ok(())
@@ -155,6 +155,7 @@ async fn check_sole_store(client: &Client) -> Result<(), Error> {
         }
         if client
             .namespace_of(&other)
+            .rpc()
             .pinned(Call::Query(Query::Members, Freshness::Linearizable))
             .await?
             .revision
@@ -229,7 +230,7 @@ impl Users {
         if !self.logins.enabled {
             return Ok(());
         }
-        if client.logins().await?.enabled || client.users().await?.mode == Mode::Closed {
+        if client.rpc().logins().await?.enabled || client.users().await?.mode == Mode::Closed {
             return Ok(());
         }
         let or = if self.is_listed {
@@ -304,6 +305,7 @@ impl Users {
             return Ok(Vec::new());
         }
         let unset = client
+            .rpc()
             .logins()
             .await?
             .accounts

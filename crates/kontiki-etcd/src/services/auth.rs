@@ -74,9 +74,10 @@ async fn change(call: &Call, change: LoginChange) -> Result<Option<ResponseHeade
     check_admin(call)?;
     let header = header(call).await?;
     let client = call.caller.administrator(&call.store.client);
-    let version = Box::pin(client.with_timeout(within.max(CHANGE_TIMEOUT)).commit_logins(&change))
-        .await
-        .map_err(rejected)?;
+    let version =
+        Box::pin(client.with_timeout(within.max(CHANGE_TIMEOUT)).rpc().commit_logins(&change))
+            .await
+            .map_err(rejected)?;
     // The change is made, so the response must arrive before the caller's deadline.
     let left = CONFIRM_TIMEOUT.min(within.saturating_sub(began.elapsed()) / 2);
     let map = call.store.host.map();
@@ -98,7 +99,7 @@ async fn until_enforced(call: &Call, node: NodeId, version: u64, within: Duratio
     };
     let is_confirmed = tokio::select! {
         biased;
-        is_confirmed = Box::pin(client.is_enforced_by(node, version)) => is_confirmed,
+        is_confirmed = Box::pin(client.rpc().is_enforced_by(node, version)) => is_confirmed,
         () = silent => false,
     };
     if !is_confirmed {

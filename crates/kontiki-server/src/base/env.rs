@@ -31,7 +31,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use kontiki_client::{Dial, Io, TcpDial};
+use kontiki_client::Dial;
+use kontiki_client::dial::{Io, TcpDial};
 pub use kontiki_placement::load::Periods;
 use kontiki_raft::{Exec, LogWriter};
 pub use kontiki_storage::disk::create_dir;

@@ -4,7 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_client::{ClientOptions, Dial, Remote};
+use kontiki_client::rpc::Remote;
+use kontiki_client::{ClientOptions, Dial};
 use kontiki_types::{CallError, ClusterId};
 use tokio::time::Instant;
 

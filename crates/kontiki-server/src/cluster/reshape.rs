@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use kontiki_client::Client;
+use kontiki_client::rpc::request::ApplyReshapeStep;
 use kontiki_raft::Group;
 use kontiki_storage::system::partitioning::set_reason;
 use kontiki_types::limits::PARTITIONS_MAX;
@@ -201,7 +202,7 @@ impl<'a> Repartitioner<'a> {
     ) -> Result<(), CallError> {
         let joint = merged(left, right).range;
         let check = async |node| {
-            let reports = self.client.reports_of(node, None).await;
+            let reports = self.client.rpc().reports_of(node, None).await;
             let why = match reports
                 .map(|all| all.into_iter().find(|report| report.descriptor.range.overlaps(&joint)))
             {
@@ -271,7 +272,8 @@ impl<'a> Repartitioner<'a> {
     async fn flush_all(&self, of: &Descriptor, seal: Option<Seal>) -> Result<(), CallError> {
         let flush = async |node| {
             let step = ReshapeStep::Flush { node, bounds: of.epoch.bounds, seal };
-            let flushed = self.client.reshape_step(of.id, Some(node), step).await;
+            let request = ApplyReshapeStep { partition: of.id, step };
+            let flushed = self.client.rpc().send_to(node, request).await;
             flushed.map_err(|error| {
                 CallError::unavailable(format!(
                     "a merge needs all replicas, and {node} is not ready: {error}"
@@ -328,11 +330,12 @@ impl<'a> Repartitioner<'a> {
     /// Sends one step of a split or merge to a partition's leader. A rejection means that the
     /// partition differs from the map, which is transient.
     async fn step(&self, to: &Descriptor, step: ReshapeStep) -> Result<Reply, CallError> {
-        self.client.learn(std::slice::from_ref(to));
+        self.client.rpc().learn(std::slice::from_ref(to));
         if let Some(leader) = self.this.replicas.get(to.id).and_then(|group| group.leader()) {
-            self.client.suggest_leader(to.id, leader);
+            self.client.rpc().suggest_leader(to.id, leader);
         }
-        self.client.reshape_step(to.id, None, step).await.map_err(|error| match error {
+        let request = ApplyReshapeStep { partition: to.id, step };
+        self.client.rpc().send(request).await.map_err(|error| match error {
             CallError::Reject(Reject::StaleEpoch { .. }) => has_changed(to.id),
             CallError::Reject(Reject::Invalid { reason }) => CallError::unavailable(reason),
             // Only the `Seal` step is rejected this way, and an immediate retry would not help.

@@ -14,7 +14,7 @@
 use std::io;
 use std::path::Path;
 
-use kontiki_client::Joined;
+use kontiki_client::rpc::Joined;
 use kontiki_storage::disk::Disk;
 use kontiki_types::{ClusterId, Error, NodeId, PartitionMap, StoreId};
 use rand::rngs::SmallRng;

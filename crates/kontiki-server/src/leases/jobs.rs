@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use kontiki_client::rpc::request::ApplyReshapeStep;
 use kontiki_raft::{Claim, Group};
 use kontiki_storage::ends::Table;
 use kontiki_types::lease::{EndStep, LeaseId, LeaseRef};
@@ -112,16 +113,12 @@ pub(super) async fn record(group: &Group) -> Result<(), CallError> {
 pub(super) async fn compare(network: &Network, group: &Group) -> Result<(), CallError> {
     let client = network.client(STEP_WITHIN)?;
     if let Some(leader) = group.leader() {
-        client.suggest_leader(group.partition(), leader);
+        client.rpc().suggest_leader(group.partition(), leader);
     }
     let ask = |applied_index, lease_clock_ms| async move {
-        let reply = client
-            .reshape_step(
-                group.partition(),
-                None,
-                ReshapeStep::CompareTime { applied_index, led_ms: lease_clock_ms },
-            )
-            .await;
+        let step = ReshapeStep::CompareTime { applied_index, led_ms: lease_clock_ms };
+        let reply =
+            client.rpc().send(ApplyReshapeStep { partition: group.partition(), step }).await;
         reply.map(|reply| reply == Reply::None)
     };
     let agreed = group.check_led_time(ask).await;
@@ -238,6 +235,7 @@ pub(super) async fn check_remote(
     let asked_at = group.reader().clock();
     let client = network.client(STEP_WITHIN)?;
     let ttls = client
+        .rpc()
         .renew_leases(remotes, true)
         .await
         .map_err(|error| CallError::unavailable(error.message()))?;
@@ -277,11 +275,11 @@ async fn delete_superseded(
         return Ok(());
     };
     let leases = remotes.iter().map(|remote| (remote.id, remote.at.clone())).collect();
-    let versions =
-        match client.reshape_step(home, None, ReshapeStep::GrantVersions { leases }).await? {
-            Reply::Steps(mut replies) => replies.pop(),
-            _ => None,
-        };
+    let request = ApplyReshapeStep { partition: home, step: ReshapeStep::GrantVersions { leases } };
+    let versions = match client.rpc().send(request).await? {
+        Reply::Steps(mut replies) => replies.pop(),
+        _ => None,
+    };
     let Some(StepReply::GrantVersions(versions)) = versions else {
         return Err(CallError::unavailable(format!(
             "{home} has not reported when its leases were granted"

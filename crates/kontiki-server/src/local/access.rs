@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use kontiki_client::Answers;
+use kontiki_client::rpc::Answers;
 use kontiki_raft::Group;
 use kontiki_storage::system::access::read_audit;
 use kontiki_types::access::{AuditRow, Fingerprint, Need, Users};

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use kontiki_client::request::{Request, Response};
-use kontiki_client::{
+use kontiki_client::rpc::request::{Request, Response};
+use kontiki_client::rpc::{
     Activity, Answer, Answers, Contact, Delivery, EmbeddedNode, Endpoint, Variant,
 };
 use kontiki_types::command::{Committed, Route};

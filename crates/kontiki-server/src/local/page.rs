@@ -8,7 +8,7 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::task::Poll;
 
-use kontiki_client::Answer;
+use kontiki_client::rpc::Answer;
 use kontiki_types::read::ReadData;
 use kontiki_types::{CallError, ReadReply};
 use tokio::task::coop::{consume_budget, unconstrained};

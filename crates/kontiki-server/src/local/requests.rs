@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, TryFutureExt as _};
-use kontiki_client::request::*;
-use kontiki_client::{Answer, ClusterChange, Destination, Joined};
+use kontiki_client::rpc::request::*;
+use kontiki_client::rpc::{Answer, ClusterChange, Destination, Joined};
 use kontiki_types::access::Need;
 use kontiki_types::check::CheckedSpan;
 use kontiki_types::namespace::NamespaceChange;

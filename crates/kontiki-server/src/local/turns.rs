@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use futures::{FutureExt as _, TryFutureExt as _};
-use kontiki_client::{Answer, Endpoint as _};
+use kontiki_client::rpc::{Answer, Endpoint as _};
 use kontiki_types::command::Route;
 use kontiki_types::txn::{TURNS_MAX, TurnRequest, turn_keys};
 use kontiki_types::{Bytes, CallError, Read, ReadLevel, ReadReply, Token, limits};

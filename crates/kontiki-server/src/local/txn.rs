@@ -213,7 +213,14 @@ impl Local {
     ) -> Result<(Branch, WriteReply), CallError> {
         group.leads().await?;
         let _place = self.this.admission.forward_in(self.this.access.tenants(), txn.namespace())?;
-        self.this.network.client(within)?.in_namespace(txn.namespace()).commit_for_caller(txn).await
+        self.this
+            .network
+            .client(within)?
+            .rpc()
+            .in_namespace(txn.namespace())
+            .rpc()
+            .commit_for_caller(txn)
+            .await
     }
 
     async fn coordinate(

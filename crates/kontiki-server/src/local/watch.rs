@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
-use kontiki_client::{Answers, Delivery};
+use kontiki_client::rpc::{Answers, Delivery};
 use kontiki_types::access::Need;
 use kontiki_types::command::Route;
 use kontiki_types::txn::{ReadRange, Spans};

@@ -2,8 +2,8 @@
 
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
-use kontiki_client::EndpointExt as _;
-use kontiki_client::request::{
+use kontiki_client::rpc::EndpointExt as _;
+use kontiki_client::rpc::request::{
     AwaitRules, ChangeAccess, ChangeLogins, CheckWrite, GetLogins, GetRefusals, GetRevokedKeys,
     GetUsers, ReadAudit,
 };

@@ -1,9 +1,9 @@
 //! `kontiki.v1.Cluster`: the map, the status of nodes, and administrative changes.
 
-use kontiki_client::request::{
+use kontiki_client::rpc::request::{
     ChangeCluster, GetReplication, ListReadmissions, Readmit, SetReplicas, TransferLeader,
 };
-use kontiki_client::{ClusterChange, EndpointExt as _, Join};
+use kontiki_client::rpc::{ClusterChange, EndpointExt as _, Join};
 use kontiki_proto::v1::cluster_server::Cluster;
 use kontiki_proto::{CLUSTER_METADATA, convert, v1};
 use kontiki_types::{NodeId, PartitionId, Reject, ReplicaId};

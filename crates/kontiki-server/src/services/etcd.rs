@@ -339,7 +339,7 @@ impl Caller for EtcdCaller {
     }
 
     fn administrator(&self, own: &Client) -> Client {
-        own.on_behalf(self.this.authorizer.forwarded(&self.origin))
+        own.rpc().on_behalf(self.this.authorizer.forwarded(&self.origin))
     }
 
     fn with_token(&self, token: &str, may_be_expired: bool) -> Option<Arc<dyn Caller>> {

@@ -22,8 +22,10 @@ use std::time::Duration;
 
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt as _, Stream, StreamExt, TryFutureExt as _};
-use kontiki_client::request::{AdvanceClock, ListTransactions, OpenSession};
-use kontiki_client::{ChangesOptions, Client, Endpoint as _, EndpointExt as _, ScanOptions};
+use kontiki_client::admin::ChangesOptions;
+use kontiki_client::rpc::request::{AdvanceClock, ListTransactions, OpenSession};
+use kontiki_client::rpc::{Endpoint as _, EndpointExt as _};
+use kontiki_client::{Client, ScanOptions};
 use kontiki_proto::convert::namespace::Namespaced;
 use kontiki_proto::convert::{self, Answerer, Space, header_with_token};
 use kontiki_proto::v1::kv_server::Kv;
@@ -144,10 +146,10 @@ impl KvService {
             .map_err(failed)?;
         let this = self.local.this();
         let origin = self.local.origin();
-        let client = self.client.in_namespace(space.id()).with_timeout(time);
+        let client = self.client.rpc().in_namespace(space.id()).with_timeout(time);
         Ok((
             if names_caller(this, origin) {
-                client.on_behalf(this.authorizer.forwarded(origin))
+                client.rpc().on_behalf(this.authorizer.forwarded(origin))
             } else {
                 client
             },
@@ -192,12 +194,12 @@ impl KvService {
     async fn write_anywhere(
         &self,
         txn: Txn,
-        is_paged: bool,
+
         time: Duration,
     ) -> Result<((Branch, WriteReply), v1::ResponseHeader), Status> {
         let (client, _place) = self.forward(Space::named(txn.namespace().0), time)?;
         let _counted = self.count_forwarded(&txn)?;
-        let seen = client.commit_or_page(txn, is_paged).await.map_err(client_failed)?;
+        let seen = client.rpc().commit_or_page(txn).await.map_err(client_failed)?;
         let header = header_with_token(self.local.this().node, &seen.token, seen.age_ms);
         Ok((seen.value, header))
     }
@@ -227,7 +229,7 @@ impl KvService {
         time: Duration,
     ) -> Result<Scanned, Status> {
         let count_only = request.count_only;
-        let options = ScanOptions::from_request(request).map_err(failed)?;
+        let options = ScanOptions::try_from(request).map_err(failed)?;
         let (client, place) = self.forward(space, time)?;
         let node = self.local.this().node;
         let pages = client.scan_pages(options).map(move |page| {
@@ -276,7 +278,7 @@ impl KvService {
         request: v1::ChangesRequest,
         time: Duration,
     ) -> Result<Changed, Status> {
-        let options = ChangesOptions::from_request(request).map_err(failed)?;
+        let options = ChangesOptions::try_from(request).map_err(failed)?;
         let (client, place) = self.forward(space, time)?;
         let node = self.local.this().node;
         let pages = client.changes(options).map(move |page| {
@@ -370,7 +372,7 @@ implement!(
                         .map_err(failed);
                 }
                 let (client, _place) = kv.forward(space, time)?;
-                let seen = client.delete_pages(start, end).await.map_err(client_failed)?;
+                let seen = client.rpc().delete_pages(start, end).await.map_err(client_failed)?;
                 let header =
                     Some(header_with_token(kv.local.this().node, &seen.token, seen.age_ms));
                 Ok(v1::DeleteRangeResponse { header, deleted: seen.value, resume: None })
@@ -389,7 +391,7 @@ implement!(
                 let space = kv.space(&mut request)?;
                 let (start, end) = convert::bounds_of_prefix(request.prefix).map_err(failed)?;
                 let (client, _place) = kv.forward(space, time)?;
-                let seen = client.delete_pages(start, end).await.map_err(client_failed)?;
+                let seen = client.rpc().delete_pages(start, end).await.map_err(client_failed)?;
                 let header =
                     Some(header_with_token(kv.local.this().node, &seen.token, seen.age_ms));
                 Ok(v1::DeletePrefixResponse { header, deleted: seen.value })

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use kontiki_client::request::{GetTtl, ListLeases, ListLifetimes, RenewLeases};
-use kontiki_client::{Client, EndpointExt as _};
+use kontiki_client::Client;
+use kontiki_client::rpc::EndpointExt as _;
+use kontiki_client::rpc::request::{GetTtl, ListLeases, ListLifetimes, RenewLeases};
 use kontiki_proto::convert::Space;
 use kontiki_proto::v1::leases_server::Leases;
 use kontiki_proto::{convert, v1};
@@ -25,7 +26,7 @@ impl NodeService {
         call: impl AsyncFnOnce(Client) -> Result<T, Error>,
     ) -> Result<T, Status> {
         let _place = local.this().admission.forward().map_err(failed)?;
-        call(forwarding(&self.client, local).in_namespace(space.id()).with_timeout(time))
+        call(forwarding(&self.client, local).rpc().in_namespace(space.id()).with_timeout(time))
             .await
             .map_err(client_failed)
     }
@@ -59,7 +60,7 @@ implement!(
                     }
                     None => {
                         self.forward(&local, space, time, async move |client| {
-                            client.renew_leases(&leases, asked.only_look).await
+                            client.rpc().renew_leases(&leases, asked.only_look).await
                         })
                         .await
                     }
@@ -139,7 +140,7 @@ implement!(
                 }
                 (Ok(space), None) => {
                     let page = async move |client: Client| {
-                        client.lifetimes_page(&start, &end, Version(version)).await
+                        client.rpc().lifetimes_page(&start, &end, Version(version)).await
                     };
                     self.forward(&local, space, time, page).await
                 }

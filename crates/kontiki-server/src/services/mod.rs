@@ -24,8 +24,9 @@ mod watch;
 
 use std::time::Duration;
 
-use kontiki_client::request::TypedRequest;
-use kontiki_client::{Client, EndpointExt as _};
+use kontiki_client::Client;
+use kontiki_client::rpc::EndpointExt as _;
+use kontiki_client::rpc::request::TypedRequest;
 use kontiki_proto::convert::Space;
 use kontiki_proto::convert::namespace::Namespaced;
 use kontiki_proto::{ATTEMPT_METADATA, CLUSTER_METADATA, error};
@@ -75,7 +76,7 @@ impl NodeService {
         if local_only {
             local.send(request, time).await.map_err(failed)
         } else {
-            administering(&self.client, local, time).send(request).await.map_err(failed)
+            administering(&self.client, local, time).rpc().send(request).await.map_err(failed)
         }
     }
 }
@@ -163,7 +164,7 @@ fn names_caller(this: &ThisNode, origin: &Origin) -> bool {
 /// caller even where other calls would not, because a watch is long-lived and the cluster may start
 /// requiring authentication meanwhile.
 fn forwarding(client: &Client, local: &Local) -> Client {
-    client.on_behalf(local.this().authorizer.forwarded(local.origin()))
+    client.rpc().on_behalf(local.this().authorizer.forwarded(local.origin()))
 }
 
 /// Returns the node's client for an administrative call on behalf of `local`'s caller, who appears

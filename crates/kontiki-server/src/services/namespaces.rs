@@ -1,7 +1,7 @@
 //! `kontiki.v1.Namespaces`: lists and changes namespaces, and reports their usage to other nodes.
 
-use kontiki_client::EndpointExt as _;
-use kontiki_client::request::{ChangeNamespace, GetUsages, ListNamespaces};
+use kontiki_client::rpc::EndpointExt as _;
+use kontiki_client::rpc::request::{ChangeNamespace, GetUsages, ListNamespaces};
 use kontiki_proto::convert::namespace::usages_to;
 use kontiki_proto::v1;
 use kontiki_proto::v1::namespaces_server::Namespaces;

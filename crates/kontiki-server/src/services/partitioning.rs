@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use kontiki_client::EndpointExt as _;
-use kontiki_client::request::{ApplyReshapeStep, ChangeBoundary, ChangeSettings, GetReports};
+use kontiki_client::rpc::EndpointExt as _;
+use kontiki_client::rpc::request::{ApplyReshapeStep, ChangeBoundary, ChangeSettings, GetReports};
 use kontiki_proto::v1;
 use kontiki_proto::v1::partitioning_server::Partitioning;
 use kontiki_types::reshape::Bound;
@@ -39,7 +39,7 @@ impl NodeService {
                 local.send(ChangeBoundary { bound, at: space.key(&asked.key) }, time).await;
             return reshaped.map(Into::into).map_err(failed);
         }
-        let client = administering(&self.client, &local, time).in_namespace(space.id());
+        let client = administering(&self.client, &local, time).rpc().in_namespace(space.id());
         let reshaped = match bound {
             Bound::Add => client.split_at(asked.key).await,
             Bound::Remove => client.merge_at(asked.key).await,

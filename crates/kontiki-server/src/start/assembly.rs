@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_client::{Client, ClientOptions, Endpoint};
+use kontiki_client::ClientOptions;
+use kontiki_client::rpc::Endpoint;
 use kontiki_types::limits::TAIL_BYTES_MAX;
 use kontiki_types::{Error, ErrorKind, NodeId, PartitionId};
 use tokio::sync::{mpsc, watch};
@@ -255,7 +256,7 @@ fn clients(env: &Env, this: &ThisNode, own: Option<&OwnRuntime>) -> Clients {
     let embedded = |number, endpoint: &Arc<dyn Endpoint>| {
         let options =
             ClientOptions { seed: Some(env.seed.wrapping_add(number)), ..ClientOptions::default() };
-        Client::embedded(this.node, endpoint.clone(), env.dial.clone(), options)
+        kontiki_client::rpc::embedded_client(this.node, endpoint.clone(), env.dial.clone(), options)
     };
     let local: Arc<dyn Endpoint> = Arc::new(Local::new(this.clone()));
     let internal: Arc<dyn Endpoint> = Arc::new(Local::internal(this.clone()));
@@ -267,7 +268,7 @@ fn clients(env: &Env, this: &ThisNode, own: Option<&OwnRuntime>) -> Clients {
     };
     let endpoint: Arc<dyn Endpoint> = Arc::new(Handoff { local, runtime: own.handle.clone() });
     let host = embedded(3, &endpoint);
-    host.renew_leases_on(own.handle.clone(), own.users.clone(), services.clone());
+    host.rpc().renew_leases_on(own.handle.clone(), own.users.clone(), services.clone());
     Clients { host, endpoint, services, steps }
 }
 

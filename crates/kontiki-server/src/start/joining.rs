@@ -20,10 +20,10 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use kontiki_client::request::{GetMap, GetStatus};
-use kontiki_client::{
-    ClientOptions, ClusterChange, Dial, EndpointExt as _, Join, Joined, Remote, rotated,
-};
+use kontiki_client::dial::rotated;
+use kontiki_client::rpc::request::{GetMap, GetStatus};
+use kontiki_client::rpc::{ClusterChange, EndpointExt as _, Join, Joined, Remote};
+use kontiki_client::{ClientOptions, Dial};
 use kontiki_types::{
     CallError, ClusterId, Denial, Error, ErrorKind, Level, NodeId, NodeState, Reject, StoreId,
     address,

@@ -19,7 +19,8 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use kontiki_client::{Client, Endpoint};
+use kontiki_client::Client;
+use kontiki_client::rpc::Endpoint;
 use kontiki_placement::LeaderPolicy;
 use kontiki_types::NodeId;
 use tokio::sync::mpsc;

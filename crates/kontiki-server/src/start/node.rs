@@ -13,7 +13,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures::future::BoxFuture;
-use kontiki_client::{Client, Endpoint, NodeStatus, Problem, StopCheck};
+use kontiki_client::Client;
+use kontiki_client::admin::{NodeStatus, Problem, StopCheck};
+use kontiki_client::rpc::Endpoint;
 use kontiki_raft::Groups;
 use kontiki_types::access::Fingerprint;
 use kontiki_types::{Error, ErrorKind, NodeId, PartitionMap};
@@ -28,9 +30,8 @@ use crate::cluster::access::access_change;
 use crate::cluster::members::leave;
 use crate::start::assembly::{Assembled, assemble};
 use crate::start::ending;
-use crate::state::Cause;
 use crate::state::metrics::Form;
-use crate::state::status;
+use crate::state::{Cause, status};
 
 /// How often readiness is checked for callers of [`Node::ready`].
 const READY_EVERY: Duration = Duration::from_millis(10);

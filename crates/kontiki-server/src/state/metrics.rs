@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use kontiki_client::NodeStatus;
+use kontiki_client::admin::NodeStatus;
 use kontiki_raft::Groups;
 use kontiki_types::{CallError, Error};
 use prometheus_client::encoding::EncodeLabelSet;

@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use kontiki_client::{Client, ClientOptions, Dial, Remote};
+use kontiki_client::rpc::Remote;
+use kontiki_client::{Client, ClientOptions, Dial};
 use kontiki_types::CallError;
 
 use crate::base::remote::{QUESTION_TIME_MAX, remote};
@@ -73,7 +74,7 @@ impl Network {
     /// Returns a client for polling individual nodes once. A call times out after `silence`, unless
     /// its response is still arriving.
     pub(crate) fn poller(&self, silence: Duration) -> Result<Client, CallError> {
-        Ok(self.client(QUESTION_TIME_MAX)?.with_attempts_of(self.allow(silence, 3)))
+        Ok(self.client(QUESTION_TIME_MAX)?.rpc().with_attempts_of(self.allow(silence, 3)))
     }
 
     /// Returns a handle to the member of this cluster at an address.

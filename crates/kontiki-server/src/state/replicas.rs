@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use kontiki_client::PartitionStatus;
+use kontiki_client::admin::PartitionStatus;
 use kontiki_raft::{DiskHang, Group, Groups};
 use kontiki_storage::engine::Engine;
 use kontiki_types::{CallError, Descriptor, Fault, NodeId, PartitionId, Version};

@@ -5,7 +5,7 @@ mod problems;
 
 use std::collections::BTreeMap;
 
-use kontiki_client::NodeStatus;
+use kontiki_client::admin::NodeStatus;
 use kontiki_raft::{Group, Groups};
 use kontiki_types::NodeId;
 

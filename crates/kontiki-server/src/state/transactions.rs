@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use kontiki_client::TurnTable;
 use kontiki_types::PartitionId;
 use kontiki_types::txn::TxnId;
 use parking_lot::Mutex;

@@ -13,7 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use kontiki_client::{Dial, Io};
+use kontiki_client::Dial;
+use kontiki_client::dial::Io;
 use kontiki_tls::{Credentials, Guard, READ_BUFFER_BYTES, TLS_FIRST_BYTE};
 use kontiki_types::Error;
 use kontiki_types::access::{Caller, Proof};
@@ -188,7 +189,8 @@ impl Dial for Secured {
     }
 
     fn dial_from(&self, addr: String, first: usize) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
-        Self { dial: kontiki_client::rotated(self.dial.clone(), first), ..self.clone() }.dial(addr)
+        Self { dial: kontiki_client::dial::rotated(self.dial.clone(), first), ..self.clone() }
+            .dial(addr)
     }
 
     fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {

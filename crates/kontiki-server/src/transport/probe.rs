@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper_util::rt::TokioIo;
-use kontiki_client::{Activity, Dial, Http2, Io, KeepAlive, Monitored, unless_stalled};
+use kontiki_client::Dial;
+use kontiki_client::dial::Io;
+use kontiki_client::rpc::{Activity, Http2, KeepAlive, Monitored, unless_stalled};
 use kontiki_proto::v1;
 use kontiki_proto::v1::peer_client::PeerClient;
 use kontiki_types::{Denied, NodeId};

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use kontiki_client::TcpDial;
+use kontiki_client::dial::TcpDial;
 use kontiki_proto::v1::peer_answer::Outcome;
 use kontiki_proto::v1::peer_server::{Peer, PeerServer};
 use kontiki_types::Level;

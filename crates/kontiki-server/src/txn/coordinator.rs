@@ -55,7 +55,7 @@ pub(crate) async fn commit(
     expected: Vec<PartitionId>,
     within: Duration,
 ) -> CommitResult {
-    this.network.client(within)?.learn(std::slice::from_ref(home));
+    this.network.client(within)?.rpc().learn(std::slice::from_ref(home));
 
     let within = within.min(TIMEOUT_MAX);
     let id = TxnId {
@@ -342,7 +342,7 @@ impl Coordinator {
             && !self.is_slow
             && let Ok(client) = self.this.network.client(self.within)
         {
-            sleep(client.conflict_backoff(earlier_conflicts).min(self.patience())).await;
+            sleep(client.rpc().conflict_backoff(earlier_conflicts).min(self.patience())).await;
         }
     }
 

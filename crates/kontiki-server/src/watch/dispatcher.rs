@@ -174,7 +174,7 @@ impl Dispatcher {
         {
             // Ignore a failure, because the write is repeated the next time that the clock is due
             // to advance.
-            let client = client.in_namespace(namespace);
+            let client = client.rpc().in_namespace(namespace);
             let nothing = WriteBatch::moving_clock_at(start);
             tokio::spawn(async move { client.write(nothing).await.is_ok() });
         }

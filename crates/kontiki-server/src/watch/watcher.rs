@@ -6,7 +6,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
-use kontiki_client::{Answers, Delivery};
+use kontiki_client::rpc::{Answers, Delivery};
 use kontiki_raft::Group;
 use kontiki_storage::mvcc::{Backlog, Between, Events};
 use kontiki_types::command::Route;

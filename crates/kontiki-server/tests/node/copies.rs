@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::future::join_all;
-use kontiki_client::request::{FollowMap, GetMap, GetStatus};
-use kontiki_client::{
-    Client, ClientOptions, Endpoint as _, EndpointExt as _, Remote, TcpDial, Variant,
-};
+use kontiki_client::dial::TcpDial;
+use kontiki_client::rpc::request::{FollowMap, GetMap, GetStatus};
+use kontiki_client::rpc::{Endpoint as _, EndpointExt as _, Remote, Variant};
+use kontiki_client::{Client, ClientOptions};
 use kontiki_proto::v1;
 use kontiki_proto::v1::cluster_client::ClusterClient;
 use kontiki_proto::v1::kv_client::KvClient;

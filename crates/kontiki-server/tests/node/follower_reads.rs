@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use futures::future::try_join_all;
-use kontiki_client::{Client, ClientOptions, Endpoint as _, Remote, TcpDial, Variant};
+use kontiki_client::dial::TcpDial;
+use kontiki_client::rpc::{Endpoint as _, Remote, Variant};
+use kontiki_client::{Client, ClientOptions};
 use kontiki_proto::v1;
 use kontiki_proto::v1::kv_client::KvClient;
 use kontiki_server::{Node, NodeBuilder};
@@ -76,12 +78,17 @@ async fn followers_serve_embedded_and_plain_callers_the_latest_write() {
             with_previous: false,
         };
         let change = Change::Txn(Op::Put(put).into());
-        pinned.pinned(Call::Change(PinnedStep { request: None, change })).await.expect("written");
+        pinned
+            .rpc()
+            .pinned(Call::Change(PinnedStep { request: None, change }))
+            .await
+            .expect("written");
         let get = Query::Read(
             Op::Range(Range { range: KeyRange::of_key(b"k"), ..Range::default() }).into(),
         );
-        let reader = node.client().in_namespace(pinned.namespace_id());
-        let found = reader.pinned(Call::Query(get, Freshness::Linearizable)).await.expect("read");
+        let reader = node.client().rpc().in_namespace(pinned.namespace_id());
+        let found =
+            reader.rpc().pinned(Call::Query(get, Freshness::Linearizable)).await.expect("read");
         assert_eq!(found.into_page().expect("a page").pairs[0].value, value);
     })
     .await;

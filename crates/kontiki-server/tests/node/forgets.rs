@@ -5,7 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures::TryStreamExt;
-use kontiki_client::{ChangesOptions, Client, ScanOptions, WriteBatch};
+use kontiki_client::admin::ChangesOptions;
+use kontiki_client::{Client, ScanOptions, WriteBatch};
 use kontiki_server::{HistoryOptions, Node, NodeBuilder, RocksOptions};
 use kontiki_types::{ErrorKind, NodeId, ReadLevel, Version};
 

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use kontiki_client::request::ChangeCluster;
-use kontiki_client::{ClusterChange, EndpointExt as _, Join};
+use kontiki_client::rpc::request::ChangeCluster;
+use kontiki_client::rpc::{ClusterChange, EndpointExt as _, Join};
 use kontiki_storage::engine::{
     Batch, CacheBudget, Cursor, Engine, EngineStats, Health, Horizons, MemoryEngine, Part, Sample,
     Stage, View,

@@ -44,8 +44,9 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_client::request::GetMap;
-use kontiki_client::{EndpointExt as _, NodeStatus};
+use kontiki_client::admin::NodeStatus;
+use kontiki_client::rpc::EndpointExt as _;
+use kontiki_client::rpc::request::GetMap;
 use kontiki_server::{Node, NodeBuilder};
 use kontiki_types::{Error, NodeId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -177,7 +177,7 @@ async fn a_deleted_etcd_namespace_is_purged_although_one_delete_of_its_keys_exce
     let pinned = node.client().with_timeout(PATIENCE).pin_namespace("etcd").await.expect("pinned");
     let run = async |success| {
         let change = Change::Txn(Block { success, ..Block::default() }.into());
-        pinned.pinned(Call::Change(PinnedStep { request: None, change })).await
+        pinned.rpc().pinned(Call::Change(PinnedStep { request: None, change })).await
     };
     for first in (0..2000).step_by(100) {
         let key = |at| format!("{at:04}{}", "-".repeat(10_000)).into();

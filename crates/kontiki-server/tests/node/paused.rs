@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _, stream};
-use kontiki_client::request::GetMap;
-use kontiki_client::{EndpointExt as _, ScanOptions};
+use kontiki_client::ScanOptions;
+use kontiki_client::rpc::EndpointExt as _;
+use kontiki_client::rpc::request::GetMap;
 use kontiki_proto::v1;
 use kontiki_proto::v1::kv_client::KvClient;
 use kontiki_proto::v1::stream_call::Request as Question;

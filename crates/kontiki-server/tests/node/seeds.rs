@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use kontiki_client::{Client, ClientOptions, Dial, Io, TcpDial};
+use kontiki_client::dial::{Io, TcpDial};
+use kontiki_client::{Client, ClientOptions, Dial};
 use kontiki_server::{Node, NodeBuilder};
 use kontiki_types::{Error, ErrorKind};
 

@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use kontiki_client::{Dial, Io, TcpDial};
+use kontiki_client::Dial;
+use kontiki_client::dial::{Io, TcpDial};
 use kontiki_raft::{Exec, LogWriter};
 use kontiki_server::env::{DataDir, DataDirs, Env};
 use kontiki_server::{Node, NodeBuilder};

@@ -7,7 +7,8 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
 use futures::future::BoxFuture;
-use kontiki_client::{Client, ClientOptions, Dial, Io, TcpDial, WriteBatch};
+use kontiki_client::dial::{Io, TcpDial};
+use kontiki_client::{Client, ClientOptions, Dial, WriteBatch};
 use kontiki_server::Node;
 use kontiki_types::ReadLevel;
 use kontiki_types::namespace::QuotaChange;

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
-use kontiki_client::EndpointExt as _;
-use kontiki_client::request::TransferLeader;
+use kontiki_client::rpc::EndpointExt as _;
+use kontiki_client::rpc::request::TransferLeader;
 use kontiki_proto::v1;
 use kontiki_proto::v1::kv_client::KvClient;
 use kontiki_server::{LogRetention, Node, NodeBuilder, RaftOptions, SnapshotOptions};

@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use futures::future::{BoxFuture, try_join_all};
 use futures::{FutureExt, TryStreamExt};
-use kontiki_client::{Client, ClientOptions, Dial, Io, ScanOptions, TcpDial, WriteBatch};
+use kontiki_client::dial::{Io, TcpDial};
+use kontiki_client::{Client, ClientOptions, Dial, ScanOptions, WriteBatch};
 use kontiki_types::{Bytes, Error, NodeId, PartitionId, ReadLevel};
 use parking_lot::Mutex;
 use tokio::io::{copy_bidirectional, duplex};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
-use kontiki_client::{
+use kontiki_client::rpc::{
     Activity, Answer, Answers, Contact, Delivery, EmbeddedNode, Endpoint, Interceptor, Variant,
     request,
 };

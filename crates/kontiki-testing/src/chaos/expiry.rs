@@ -118,8 +118,10 @@ pub(super) async fn observe(
     namespaces.insert(NamespaceId::DEFAULT);
 
     for namespace in namespaces {
-        let mut watch =
-            client.in_namespace(namespace).watch(WatchOptions::all().without_puts().unordered());
+        let mut watch = client
+            .rpc()
+            .in_namespace(namespace)
+            .watch(WatchOptions::all().without_puts().unordered());
         match watch.next().await {
             Some(Err(error)) if namespace == NamespaceId::DEFAULT => return Err(error),
             // The service may have deleted one of its other namespaces.

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_client::{Answer, Delivery};
+use kontiki_client::rpc::{Answer, Delivery};
 use kontiki_types::txn::{ReadRange, Txn};
 use kontiki_types::watch::Subscription;
 use kontiki_types::{

@@ -19,8 +19,6 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::{sleep, timeout};
 
-use super::child;
-use super::expiry;
 use super::fault::Fault;
 use super::history::Run;
 use super::injector::{Injector, Observers};
@@ -29,6 +27,7 @@ use super::plan::{Plan, STEP, Trial};
 use super::timeline::{Kind, Timeline, seconds};
 use super::trace::{NEVER_RECOVERED, Reached, Trace};
 use super::workload::{Closure, Phase, Program, Workload};
+use super::{child, expiry};
 use crate::builder::{Builder, Outcome, millis};
 use crate::clock;
 use crate::cluster::Cluster;
@@ -119,7 +118,7 @@ impl<T: Debug + 'static, S: 'static> Simulation<T, S> {
         let injector = Injector::new(Some(node.id()), self.observers.clone());
         let seed = mix(self.trial.seed, &format!("client of {} at {}", node.id(), clock::now_ms()));
         let options = ClientOptions { seed: Some(seed), ..ClientOptions::default() };
-        node.set_client(node.client().intercepted(Arc::new(injector), &options));
+        node.set_client(node.client().rpc().intercepted(Arc::new(injector), &options));
 
         let node = Arc::new(node);
         let task = Box::pin(Arc::clone(&self.workload).run(Arc::clone(&node)));
@@ -269,8 +268,9 @@ impl<T: Debug + 'static, S: 'static> Simulation<T, S> {
             seed: Some(mix(self.trial.seed, "client of the check")),
             ..ClientOptions::default()
         };
-        let client =
-            connected.intercepted(Arc::new(Injector::new(None, self.observers.clone())), &options);
+        let client = connected
+            .rpc()
+            .intercepted(Arc::new(Injector::new(None, self.observers.clone())), &options);
         client.refresh_map().await?;
 
         let records = std::mem::take(&mut *self.workload.records.lock());

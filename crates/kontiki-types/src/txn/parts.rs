@@ -82,6 +82,14 @@ impl Txn {
             && self.otherwise.is_none()
     }
 
+    /// Makes sure that the write is no [page](Txn::is_page). Nodes of every release take a lone range
+    /// delete for one, so it gets an empty else branch, which without a condition is never taken.
+    pub fn forbid_paging(&mut self) {
+        if self.is_page() {
+            self.otherwise = Some(Vec::new());
+        }
+    }
+
     /// Returns whether the write has a range delete that must be whole, but could stop early in a
     /// `Step::Write`.
     pub fn needs_whole_ranges(&self) -> bool {

@@ -230,7 +230,7 @@ impl Job {
     /// Reads a namespace from the cluster at `version`. Returns `None` if the namespace has been
     /// deleted or the version garbage-collected.
     async fn held(&self, saved: &Saved, version: Version) -> Option<Rows> {
-        let client = self.client.in_namespace(NamespaceId(saved.id));
+        let client = self.client.rpc().in_namespace(NamespaceId(saved.id));
         loop {
             match rows(&client, saved.revision, version).await {
                 Ok(rows) => return Some(rows),
@@ -312,6 +312,7 @@ async fn rows(client: &Client, revision: Option<i64>, version: Version) -> Resul
     if let Some(revision) = revision {
         let all = Range { range: KeyRange::all(), revision, ..Range::default() };
         let answer = client
+            .rpc()
             .pinned(Call::Query(Query::Read(Op::Range(all).into()), Freshness::Linearizable))
             .await?;
         let page = answer

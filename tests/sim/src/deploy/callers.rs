@@ -6,7 +6,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_client::{Client, ClientOptions, Error, Severity};
+use kontiki_client::admin::Severity;
+use kontiki_client::{Client, ClientOptions, Error};
 use kontiki_testing::machines::Ended;
 use kontiki_types::problem::code;
 use tokio::time::sleep;

@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, pending, ready};
-use kontiki_client::{Dial, Io};
+use kontiki_client::Dial;
+use kontiki_client::dial::Io;
 use kontiki_testing::SimulatedDial;
 use kontiki_testing::machines::PORT;
 use parking_lot::Mutex;

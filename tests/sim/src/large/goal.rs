@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kontiki_client::NodeStatus;
+use kontiki_client::admin::NodeStatus;
 use kontiki_testing::machines::Machines;
 use kontiki_types::Descriptor;
 

@@ -8,7 +8,8 @@ use std::task::{Context, Poll, ready};
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use kontiki_client::{Dial, Io};
+use kontiki_client::Dial;
+use kontiki_client::dial::Io;
 use kontiki_server::env::{Accepted, Env, Listen, Listener};
 use kontiki_testing::{SimulatedDial, SimulatedListen};
 use parking_lot::Mutex;

@@ -15,11 +15,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_client::request::{ChangeAccess, GetMap, GetStatus};
-use kontiki_client::{
-    Client, ClientOptions, Endpoint, EndpointExt as _, Remote, Secret, UserToken, Variant,
-    WriteBatch,
-};
+use kontiki_client::rpc::request::{ChangeAccess, GetMap, GetStatus};
+use kontiki_client::rpc::{Endpoint, EndpointExt as _, Remote, Variant};
+use kontiki_client::{Client, ClientOptions, Secret, UserToken, WriteBatch};
 use kontiki_testing::machines::PORT;
 use kontiki_types::access::{AccessChange, Caller, Fingerprint, OnBehalf, Right};
 use kontiki_types::command::Route;

@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 
 use futures::TryStreamExt as _;
-use kontiki_client::{ChangesOptions, ScanOptions};
+use kontiki_client::ScanOptions;
+use kontiki_client::admin::ChangesOptions;
 use kontiki_types::{Bytes, Error, ErrorKind, ReadLevel, Row, Version};
 use kontiki_workload::Caller as _;
 
@@ -64,7 +65,7 @@ async fn choose_version(caller: &Caller) -> Result<Point, Error> {
     let client = &caller.client;
     let before_us = clock::now_us();
     let now = Version::from_ms(client.users().await?.now_ms);
-    let asked_us = client.advance_clock("", now).await.is_ok().then_some(before_us);
+    let asked_us = client.rpc().advance_clock("", now).await.is_ok().then_some(before_us);
     Ok(Point { version: client.snapshot_version().await?, asked_us })
 }
 

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_client::{Client, Problem, Severity};
+use kontiki_client::Client;
+use kontiki_client::admin::{Problem, Severity};
 use kontiki_storage::simulation;
 use kontiki_testing::machines::STEP;
 use kontiki_types::NodeId;

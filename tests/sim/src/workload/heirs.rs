@@ -58,8 +58,8 @@ pub(super) async fn run(shared: Arc<Shared>) {
     while maps.changed().await.is_ok() && !shared.is(Phase::Stopping) {
         let now = maps.borrow_and_update().clone();
         let (a, b, c, d) = &stale;
-        [a, b, c, d].iter().for_each(|client| client.learn(&before.partitions));
-        informed.learn(&now.partitions);
+        [a, b, c, d].iter().for_each(|client| client.rpc().learn(&before.partitions));
+        informed.rpc().learn(&now.partitions);
 
         let mut writer = Caller::new(&shared, informed.clone());
         let session = Some(writer.process());
@@ -112,8 +112,8 @@ async fn move_clock(
     key: &str,
 ) -> Result<(), Error> {
     let to = Version::from_ms(Wall::default().now_ms() + AHEAD_MS);
-    stale.advance_clock(key, to).await?;
-    let clock = informed.clock(key, ReadLevel::Linearizable).await?.value;
+    stale.rpc().advance_clock(key, to).await?;
+    let clock = informed.rpc().clock(key, ReadLevel::Linearizable).await?.value;
     if clock < to {
         shared.violated(format!("the clock of {key} was moved to {to}, and stands at {clock}"));
     }

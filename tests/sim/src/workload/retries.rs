@@ -108,6 +108,6 @@ async fn send(caller: &Caller, Sent { keys, request, version }: &mut Sent) -> bo
 async fn evict(caller: &Caller, key: &str) -> Result<(), Error> {
     let root = caller.shared.connect_as(None, caller.shared.plan.seed ^ caller.id << 32).await;
     let now = root.open_session(key).await?.value.opened;
-    root.advance_clock(key, Version::from_ms(now.ms() + SESSION_AGE_MS_MAX + 60_000)).await?;
+    root.rpc().advance_clock(key, Version::from_ms(now.ms() + SESSION_AGE_MS_MAX + 60_000)).await?;
     root.open_session(key).await.map(drop)
 }

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use kontiki_client::{Client, Credentials};
+use kontiki_client::Client;
+use kontiki_client::admin::Credentials;
 use kontiki_scenarios::{Actor, Observations, Setting, World, etcd, expiry, namespaces, watchers};
 use kontiki_types::{Version, limits};
 use parking_lot::MutexGuard;

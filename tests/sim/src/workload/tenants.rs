@@ -44,7 +44,7 @@ async fn live(caller: &mut Caller, root: &Client) -> Option<()> {
     let outer = Arc::clone(&caller.shared);
     let mut name = format!("tenant-{}", caller.value());
     let id = root.create_namespace(&name, QuotaChange::default()).await.ok()?.namespace_id();
-    let own = caller.client.in_namespace(id);
+    let own = caller.client.rpc().in_namespace(id);
     let lease = own.new_lease("a/long", LONG_TTL);
     own.write(WriteBatch::new().put_with(&lease, "z/leased", "").put_for(LONG_TTL, "z/timed", ""))
         .await
@@ -61,7 +61,7 @@ async fn live(caller: &mut Caller, root: &Client) -> Option<()> {
     inner.enter(Phase::Working);
     let work = join_all(workloads(&inner, &own)).map(drop).shared();
     let operate = async {
-        let _ = root.in_namespace(id).split_at(cut).await;
+        let _ = root.rpc().in_namespace(id).split_at(cut).await;
         sleep(Duration::from_millis(first_ms)).await;
         let rename =
             NamespaceChange::Rename { name: name.clone(), to: new_name.clone(), keep: false };

@@ -26,8 +26,8 @@ pub(super) async fn check(cluster: &Cluster, program: Program, record: Record) -
     };
 
     let client = cluster.client().await?;
-    let clock = client.clock("d/a", ReadLevel::Linearizable).await?.value;
-    client.advance_clock("d/a", Version::from_ms(clock.ms() + 1_000)).await?;
+    let clock = client.rpc().clock("d/a", ReadLevel::Linearizable).await?.value;
+    client.rpc().advance_clock("d/a", Version::from_ms(clock.ms() + 1_000)).await?;
 
     let scan =
         async move |client: kontiki_client::Client, _| client.scan_pages(options).try_next().await;

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_client::{Client, NamespaceChange, QuotaChange, ScanOptions, WriteBatch};
+use kontiki_client::admin::{NamespaceChange, QuotaChange};
+use kontiki_client::{Client, ScanOptions, WriteBatch};
 use kontiki_recipes::{JobState, Queue};
 use kontiki_testing::dice::Dice;
 use kontiki_testing::{Cluster, Outcome};

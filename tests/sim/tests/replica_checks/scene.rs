@@ -161,7 +161,9 @@ impl Scene {
         Self::first_finding_of(self.client.check_replicas().discard_diverged()).await
     }
 
-    async fn first_finding_of(mut check: kontiki_client::ReplicaCheck) -> Outcome<Option<Finding>> {
+    async fn first_finding_of(
+        mut check: kontiki_client::admin::ReplicaCheck,
+    ) -> Outcome<Option<Finding>> {
         while let Some(span) = check.next().await? {
             if span.finding.is_some() {
                 return Ok(span.finding);

@@ -12,7 +12,7 @@ fn a_write_follows_its_cause_from_the_end_of_a_batch() {
         let crowd = cluster.client().await?;
         crowd.put("a", "").await?;
         let now = client.put("a", "").await?;
-        client.advance_clock("z", Version::from_ms(now.ms() + 30_000)).await?;
+        client.rpc().advance_clock("z", Version::from_ms(now.ms() + 30_000)).await?;
         let cause = client.put("z", "cause").await?;
 
         // Fill the leader's window, so that the later writes wait and share a batch.

@@ -161,7 +161,7 @@ fn read_beyond_the_barrier(judge: fn(Option<Bytes>) -> Result<Option<Bytes>, Err
         // No other client sees this version, so the barriers in the first partition get lower ones.
         let ahead = cluster.client().await?;
         let now = ahead.put("z", "old").await?;
-        ahead.advance_clock("z", Version::from_ms(now.ms() + 30_000)).await?;
+        ahead.rpc().advance_clock("z", Version::from_ms(now.ms() + 30_000)).await?;
         ahead.put("z", "new").await?;
 
         let rival = cluster.client().await?;

@@ -10,7 +10,7 @@ use super::scene::{has_reached, play, replica, value};
 fn a_merge_keeps_the_later_clock() {
     play(async |cluster, client| {
         let now = client.put("a", "early").await?;
-        client.advance_clock("z", Version::from_ms(now.ms() + 30_000)).await?;
+        client.rpc().advance_clock("z", Version::from_ms(now.ms() + 30_000)).await?;
         client.put("z", "late").await?;
 
         let other = cluster.client().await?;
@@ -48,6 +48,7 @@ fn a_merge_does_not_revive_a_session_that_one_side_has_evicted() {
         client.write_with(write.clone(), request).await?;
 
         client
+            .rpc()
             .advance_clock("z", Version::from_ms(session.opened.ms() + SESSION_AGE_MS_MAX + 60_000))
             .await?;
         client.open_session("z").await?;

@@ -19,7 +19,7 @@ fn a_short_scan_leaves_other_clocks_alone_or_resumes_with_all_writes() {
         let middle = writer.put("n", "").await?;
         writer.put("z", "").await?;
         let clock = async |key: &'static str| {
-            client.clock(key, ReadLevel::Linearizable).await.map(|seen| seen.value)
+            client.rpc().clock(key, ReadLevel::Linearizable).await.map(|seen| seen.value)
         };
 
         assert_eq!(keys(&client, ScanOptions::all().limit(1).not_resumable()).await?, ["a"]);
@@ -51,7 +51,7 @@ fn a_write_after_a_short_scan_is_above_its_version_in_the_whole_range() {
         let writer = cluster.client().await?;
         writer.put("z", "old").await?;
         let now = client.put("a", "").await?;
-        client.advance_clock("a", Version::from_ms(now.ms() + 30_000)).await?;
+        client.rpc().advance_clock("a", Version::from_ms(now.ms() + 30_000)).await?;
 
         let page =
             client.scan_pages(ScanOptions::all().limit(1)).try_next().await?.ok_or("no page")?;

@@ -95,6 +95,7 @@ async fn write_past_the_record(
 
     let clock = async || {
         client
+            .rpc()
             .clock(format!("{name}/.schema"), ReadLevel::Linearizable)
             .await
             .map(|seen| seen.value)

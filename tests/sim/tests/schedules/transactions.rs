@@ -21,7 +21,7 @@ use super::scene::{SECOND, follower_of, has_reached, play, value};
 async fn step(client: &Client, user_key: &str, step: &TxnStep) -> Outcome<StepReply> {
     let key = key::internal(NamespaceId::DEFAULT, user_key.as_bytes());
     let route = client.map().lookup(&key).ok_or("no partition")?.route();
-    Ok(client.step(route, step, false).await?)
+    Ok(client.rpc().step(route, step, false).await?)
 }
 
 async fn leave_unless_last(tx: &mut Transaction, key: &'static str) -> Result<(), Error> {
@@ -108,7 +108,7 @@ fn a_reader_of_one_partition_notices_a_commit_that_resolves_below_its_clock() {
         let now = client.put("y", "old").await?;
         let commit = abandoned::prepare(&client, "a", "z", "1").await?;
         let ahead = cluster.client().await?;
-        ahead.advance_clock("z", Version::from_ms(now.ms() + 30_000)).await?;
+        ahead.rpc().advance_clock("z", Version::from_ms(now.ms() + 30_000)).await?;
 
         let meeting = Arc::new(Barrier::new(2));
         let in_closure = Arc::clone(&meeting);

@@ -146,7 +146,7 @@ fn an_event_does_not_wait_for_a_busy_partition_whose_clock_is_behind() {
             let now = behind.put("z", "").await?;
             tokio::spawn(async move { while behind.put("z", "").await.is_ok() {} });
 
-            ahead.advance_clock("a", Version::from_ms(now.ms() + 30_000)).await?;
+            ahead.rpc().advance_clock("a", Version::from_ms(now.ms() + 30_000)).await?;
             let writing = async {
                 sleep(SOON).await;
                 let sent = Instant::now();

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use futures::channel::mpsc;
 use hyper_util::rt::TokioIo;
-use kontiki_client::{Credentials, Dial};
+use kontiki_client::Dial;
+use kontiki_client::admin::Credentials;
 use kontiki_etcd::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kontiki_etcd::pb::etcdserverpb::watch_request::RequestUnion;
 use kontiki_etcd::pb::etcdserverpb::{self as pb, request_op::Request};

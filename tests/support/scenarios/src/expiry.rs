@@ -252,21 +252,21 @@ impl Holder<'_> {
             ops: vec![put],
         };
 
-        while client.renew_leases(&name, true).await? != [0] {
+        while client.rpc().renew_leases(&name, true).await? != [0] {
             if !self.actor.turn().await {
                 return Ok(());
             }
             // The write keeps the lease alive until its transaction commits or aborts, which takes
             // a while if the coordinator crashes.
             self.note_touched();
-            client.commit(write.clone().into()).await.map(drop).or_else(|error| {
+            client.rpc().commit(write.clone().into()).await.map(drop).or_else(|error| {
                 if error.kind() == ErrorKind::LeaseEnded { Ok(()) } else { Err(error) }
             })?;
         }
 
         self.note(|life, now_us| life.ended_us = Some(now_us));
         for _ in 0..WRITES_AFTER_EXPIRY {
-            match client.commit(write.clone().into()).await {
+            match client.rpc().commit(write.clone().into()).await {
                 Ok(_) => self.actor.world.violated(format!(
                     "ends: {user} is written under the lease at {}, which has expired",
                     self.keys[0]
@@ -284,7 +284,7 @@ impl Holder<'_> {
         let name = self.grant().await?;
         self.may_free().await?;
         while self.actor.dice.chance(2, 3) && self.linger().await {
-            self.touch(client.renew_leases(&name, false), |ttls| ttls != &[0]).await?;
+            self.touch(client.rpc().renew_leases(&name, false), |ttls| ttls != &[0]).await?;
         }
         self.may_end(name[0].id).await
     }

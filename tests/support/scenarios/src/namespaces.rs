@@ -71,7 +71,9 @@ impl Team {
             match self.actor.dice.below(24) {
                 0 => self.rename().await?,
                 1 => self.delete(&own, false).await?,
-                2 => drop(self.root.in_namespace(own.namespace_id()).split_at(self.key()).await),
+                2 => drop(
+                    self.root.rpc().in_namespace(own.namespace_id()).split_at(self.key()).await,
+                ),
                 3 => own = self.replace(&own).await?,
                 4..8 => self.watch(&own).await,
                 8..14 => self.read(&own).await,

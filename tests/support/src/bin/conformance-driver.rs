@@ -11,9 +11,10 @@ use std::time::Duration;
 use futures::TryStreamExt as _;
 use futures::future::BoxFuture;
 use kontiki::recipes::{Held, Lock};
+use kontiki_client::dial::{Io, TcpDial};
 use kontiki_client::{
-    Certificates, Client, ClientOptions, Dial, Io, Lease, Pem, ScanOptions, TcpDial, Watch,
-    WatchOptions, WriteBatch,
+    Certificates, Client, ClientOptions, Dial, Lease, Pem, ScanOptions, Watch, WatchOptions,
+    WriteBatch,
 };
 use kontiki_types::{Error, Row};
 use serde::Deserialize;

@@ -162,7 +162,8 @@ impl HttpService for Retrying {
                     request.uri().host().unwrap_or_default()
                 );
             }
-            sleep(kontiki_client::backoff(PAUSE_MIN, BRIEF.min(self.timeout / 4), failures)).await;
+            sleep(kontiki_client::rpc::backoff(PAUSE_MIN, BRIEF.min(self.timeout / 4), failures))
+                .await;
             failures += 1;
         }
     }

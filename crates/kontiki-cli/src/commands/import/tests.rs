@@ -5,7 +5,8 @@ use std::cell::{Cell, RefCell};
 use std::future::pending;
 
 use bytes::Bytes;
-use kontiki::{ErrorKind, PartitionId};
+use kontiki::ErrorKind;
+use kontiki::admin::PartitionId;
 use tokio::sync::Semaphore;
 use tokio::task::yield_now;
 

@@ -7,7 +7,8 @@
 
 use std::time::Duration;
 
-use kontiki::{ErrorKind, NodeId, NodeInfo, PartitionMap};
+use kontiki::admin::{NodeInfo, PartitionMap};
+use kontiki::{ErrorKind, NodeId};
 use kontiki_client::{Client, ClientOptions};
 use tokio::time::sleep;
 

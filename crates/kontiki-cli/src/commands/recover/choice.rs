@@ -11,10 +11,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kontiki::offline::{FoundReplica, LogEnd, VoterSets};
-use kontiki::{
-    Descriptor, Finding, KeyRange, NamespaceId, NodeId, PartitionId, ReplicaId, Seal, Version,
-};
+use kontiki::admin::offline::{FoundReplica, LogEnd, VoterSets};
+use kontiki::admin::{Descriptor, Finding, KeyRange, NamespaceId, PartitionId, ReplicaId, Seal};
+use kontiki::{NodeId, Version};
 
 /// A replica found in one of the surviving data directories.
 #[derive(Clone, Debug)]

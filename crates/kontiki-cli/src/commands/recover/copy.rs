@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use kontiki::Fault;
+use kontiki::error::Fault;
 use nix::errno::Errno;
 
 use crate::failure::Failure;

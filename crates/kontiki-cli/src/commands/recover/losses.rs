@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 
+use kontiki::Error;
 use kontiki::access::Policy;
-use kontiki::{Error, KeyRange, NamespaceId, key};
+use kontiki::admin::{KeyRange, NamespaceId, key};
 use serde_json::{Map, Value};
 
 use super::survey::Survey;

@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
+use kontiki::admin::offline::{Salvaged, Survivor};
 use kontiki::env::Env;
-use kontiki::offline::{Salvaged, Survivor};
 
 use super::copy;
 use super::tables::Tables;

@@ -15,13 +15,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use kontiki::access::{Mode, Policy, Rules};
-use kontiki::offline::{Decision, Partitioning, Replayed, Salvaged, Survivor, TxnId};
-use kontiki::pinned::Revision;
-use kontiki::{
-    ClusterId, Descriptor, Error, KeyRange, NamespaceId, NodeId, PartitionId, Replication, Version,
-    key,
-};
+use kontiki::admin::offline::{Decision, Partitioning, Replayed, Salvaged, Survivor, TxnId};
+use kontiki::admin::{ClusterId, Descriptor, KeyRange, NamespaceId, PartitionId, Replication, key};
+use kontiki::{Error, NodeId, Version};
 use kontiki_backup::shared::SavedRow;
+use kontiki_client::rpc::pinned::Revision;
 
 use super::choice::{self, Held, Piece};
 use super::source;

@@ -13,7 +13,9 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
-use kontiki::{Error, ErrorKind, Reject, key};
+use kontiki::admin::key;
+use kontiki::error::Reject;
+use kontiki::{Error, ErrorKind};
 use kontiki_client::{Client, ScanOptions, WriteBatch};
 use kontiki_recipes::inspect::{TableKey, TablePart, TableView};
 use tokio::sync::{Mutex, OnceCell};

@@ -5,14 +5,14 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use kontiki_types::lease::{Expiring, LeaseId, LeaseRef, LeaseStatus, Listing, Ttl};
-use kontiki_types::{Error, KeyRange, OpResult, Version, key, limits};
+use kontiki_types::{Error, KeyRange, OpResult, Version, key};
 use tokio::sync::watch;
 
 use super::{Lease, LeaseInner, LeaseState};
 use crate::client::Client;
 use crate::client::batch::WriteBatch;
 use crate::client::key::copied;
-use crate::client::keys::{internal, user};
+use crate::client::keys::internal;
 
 /// Leases.
 impl Client {
@@ -111,25 +111,10 @@ impl Client {
         self.router().ttl(&key, self.call()).await.map_err(|error| self.failed(error))
     }
 
-    /// Returns one page of leases, as the gRPC services return it.
-    #[doc(hidden)]
+    /// Returns one page of [`Client::leases`]. A lease whose `ttl_ms` is 0 has ended.
     pub async fn list_leases(&self, listing: Listing) -> Result<Vec<LeaseStatus>, Error> {
         self.router()
             .leases(&KeyRange::namespace(self.namespace), listing, self.call())
-            .await
-            .map_err(|error| self.failed(error))
-    }
-
-    /// Renews leases, or with `only_look` just queries them. Their home keys must be internal keys.
-    /// Returns the TTL of each lease in ms, or 0 for a lease that no longer exists.
-    #[doc(hidden)]
-    pub async fn renew_leases(
-        &self,
-        leases: &[LeaseRef],
-        only_look: bool,
-    ) -> Result<Vec<u64>, Error> {
-        self.router()
-            .renew_all(leases, only_look, self.call())
             .await
             .map_err(|error| self.failed(error))
     }
@@ -139,7 +124,6 @@ impl Client {
     ///
     /// In a partition that has ever had such keys, this examines every key in the range. Pass only
     /// the range of one scan page at a time.
-    #[doc(hidden)]
     pub async fn lifetimes(
         &self,
         start: impl AsRef<[u8]>,
@@ -150,31 +134,10 @@ impl Client {
         let end = copied(end);
         let mut from = Some(copied(start));
         while let Some(start) = from {
-            let (page, resume) = self.lifetimes_page(&start, &end, version).await?;
+            let (page, resume) = self.rpc().lifetimes_page(&start, &end, version).await?;
             all.extend(page);
             from = resume;
         }
         Ok(all)
-    }
-
-    /// Returns one page of [`Client::lifetimes`].
-    #[doc(hidden)]
-    pub async fn lifetimes_page(
-        &self,
-        start: &[u8],
-        end: &[u8],
-        version: Version,
-    ) -> Result<kontiki_types::lease::Lifetimes, Error> {
-        let router = self.router();
-        let range = KeyRange::in_namespace(self.namespace, start, end);
-        limits::check_range(&range)?;
-        if range.is_empty() {
-            return Ok((Vec::new(), None));
-        }
-        let ((page, resume), subrange) = router
-            .lifetimes(&range, version, self.call())
-            .await
-            .map_err(|error| self.failed(error))?;
-        Ok((page, resume.or_else(|| (subrange.end != range.end).then(|| user(&subrange.end)))))
     }
 }

@@ -19,6 +19,7 @@ use tokio_util::task::TaskTracker;
 
 use super::{LeaseInner, LeaseState};
 use crate::client::Client;
+use crate::client::rpc::Rpc;
 use crate::router::Failure;
 
 /// The minimum interval between two rounds of renewals. Leases that become due in between share a
@@ -53,11 +54,10 @@ struct NodeThreads {
     client: Client,
 }
 
-impl Client {
+impl Rpc<'_> {
     /// Renews this client's leases on a node's runtime, through another client of that node.
-    #[doc(hidden)]
-    pub fn renew_leases_on(&self, runtime: Handle, users: TaskTracker, client: Client) {
-        let _ = self.shared.renewer.0.node.set(NodeThreads { runtime, users, client });
+    pub fn renew_leases_on(self, runtime: Handle, users: TaskTracker, client: Client) {
+        let _ = self.0.shared.renewer.0.node.set(NodeThreads { runtime, users, client });
     }
 }
 

@@ -161,7 +161,7 @@ impl Transaction {
             if suspects.len() > 1 && !was_reader {
                 changed = timeout(spare, self.find_changed(&suspects)).await.ok().flatten();
             }
-            sleep(self.client.conflict_backoff(retries.conflicts - 1).min(spare)).await;
+            sleep(self.client.rpc().conflict_backoff(retries.conflicts - 1).min(spare)).await;
         }
 
         let turns = self.next_turns(changed, &retries, was_reader || is_stale);

@@ -150,10 +150,35 @@ impl WatchOptions {
         self
     }
 
+    /// Returns whether the events must be sorted. Those of a single key are in order anyway.
+    pub(super) fn needs_sorting(&self) -> bool {
+        self.in_order && self.end != key::successor(&self.start)
+    }
+
+    /// Rejects options that contradict each other.
+    pub(super) fn check(&self) -> Result<(), Reject> {
+        let Filters { without_puts, without_deletes, .. } = self.filters;
+        let wrong = [
+            (
+                without_puts && without_deletes,
+                "it leaves out puts and deletions, and would deliver nothing",
+            ),
+            (
+                without_puts && self.rows_first,
+                "it asks for an initial snapshot, which consists of puts, and leaves puts out",
+            ),
+        ];
+        let why = wrong.into_iter().find(|(is_so, _)| *is_so);
+        why.map_or(Ok(()), |(_, why)| Err(contradiction(why)))
+    }
+}
+
+impl TryFrom<&v1::CreateWatch> for WatchOptions {
+    type Error = Reject;
+
     /// Builds the options from a gRPC watch request that is not addressed to a particular
     /// partition.
-    #[doc(hidden)]
-    pub fn from_request(create: &v1::CreateWatch) -> Result<Self, Reject> {
+    fn try_from(create: &v1::CreateWatch) -> Result<Self, Reject> {
         if create.until_version != 0 {
             return Err(Reject::invalid(
                 "until_version needs a route; leave it out, and cancel the watch when its mark \
@@ -180,28 +205,6 @@ impl WatchOptions {
             may_reload: false,
             filters: convert::watch::filters(create),
         })
-    }
-
-    /// Returns whether the events must be sorted. Those of a single key are in order anyway.
-    pub(super) fn needs_sorting(&self) -> bool {
-        self.in_order && self.end != key::successor(&self.start)
-    }
-
-    /// Rejects options that contradict each other.
-    pub(super) fn check(&self) -> Result<(), Reject> {
-        let Filters { without_puts, without_deletes, .. } = self.filters;
-        let wrong = [
-            (
-                without_puts && without_deletes,
-                "it leaves out puts and deletions, and would deliver nothing",
-            ),
-            (
-                without_puts && self.rows_first,
-                "it asks for an initial snapshot, which consists of puts, and leaves puts out",
-            ),
-        ];
-        let why = wrong.into_iter().find(|(is_so, _)| *is_so);
-        why.map_or(Ok(()), |(_, why)| Err(contradiction(why)))
     }
 }
 

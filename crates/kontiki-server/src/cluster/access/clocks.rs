@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_client::EndpointExt as _;
-use kontiki_client::request::GetProblems;
+use kontiki_client::rpc::EndpointExt as _;
+use kontiki_client::rpc::request::GetProblems;
 
 use crate::state::this_node::ThisNode;
 

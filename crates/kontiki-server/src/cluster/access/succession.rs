@@ -107,7 +107,9 @@ fn names(table: &Namespaces, id: NamespaceId) -> Vec<String> {
 /// nodes know of the change.
 async fn version_above(this: &ThisNode, former: NamespaceId) -> Version {
     let newest = match this.network.client(this.network.allow(CLOCKS_TIMEOUT, 5)) {
-        Ok(client) => client.in_namespace(former).snapshot_version().await.unwrap_or_default(),
+        Ok(client) => {
+            client.rpc().in_namespace(former).snapshot_version().await.unwrap_or_default()
+        }
         Err(_) => Version::ZERO,
     };
     Version::from_ms((this.wall_ms() + WALL_MARGIN_MS).max(newest.ms() + CLOCK_MARGIN_MS))

@@ -23,7 +23,8 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use kontiki_client::{ClientOptions, NodeStatus};
+use kontiki_client::ClientOptions;
+use kontiki_client::admin::NodeStatus;
 use kontiki_types::{CallError, ClusterId, Level, NodeId, PartitionMap};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};

@@ -5,8 +5,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_client::request::GetStatus;
-use kontiki_client::{Client, EndpointExt as _, backoff};
+use kontiki_client::Client;
+use kontiki_client::rpc::request::GetStatus;
+use kontiki_client::rpc::{EndpointExt as _, backoff};
 use tokio::time::sleep;
 
 use crate::state::{Cause, Event, MapCopy, Network, OwnIdentity, SNAPSHOT_RECIPES, Standing};
@@ -28,7 +29,7 @@ pub(crate) async fn run(
     clients: [Client; 2],
 ) {
     tokio::select! {
-        () = standing.rejected() => clients.iter().for_each(Client::forget_map),
+        () = standing.rejected() => clients.iter().for_each(|client| client.rpc().forget_map()),
         () = verify(&own, &standing, &map_copy, &network) => {}
         () = standing.stopping.cancelled() => {}
     }

@@ -7,8 +7,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_client::request::GetStatus;
-use kontiki_client::{ClusterChange, EndpointExt as _, Join, Joined, NodeStatus};
+use kontiki_client::admin::NodeStatus;
+use kontiki_client::rpc::request::GetStatus;
+use kontiki_client::rpc::{ClusterChange, EndpointExt as _, Join, Joined};
 use kontiki_placement::{Refusal, View, can_decommission, can_remove, change};
 use kontiki_raft::Group;
 use kontiki_storage::system;

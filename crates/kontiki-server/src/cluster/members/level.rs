@@ -14,7 +14,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_client::NodeStatus;
+use kontiki_client::admin::NodeStatus;
 use kontiki_raft::Group;
 use kontiki_storage::system;
 use kontiki_types::{Bytes, CallError, Condition, Error, Level, Op, PartitionMap};

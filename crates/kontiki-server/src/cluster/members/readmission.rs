@@ -16,8 +16,9 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use kontiki_client::request::{GetStatus, ListReadmissions};
-use kontiki_client::{ClientOptions, Dial, EndpointExt as _};
+use kontiki_client::rpc::EndpointExt as _;
+use kontiki_client::rpc::request::{GetStatus, ListReadmissions};
+use kontiki_client::{ClientOptions, Dial};
 use kontiki_storage::system;
 use kontiki_storage::system::membership::set_readmitted;
 use kontiki_types::access::Need;

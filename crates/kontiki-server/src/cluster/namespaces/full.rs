@@ -48,7 +48,7 @@ pub(crate) async fn accepts(
     if added_bytes(then) + added_bytes(otherwise) == 0 {
         return Ok(true);
     }
-    let client = this.network.client(within)?.in_namespace(txn.namespace());
+    let client = this.network.client(within)?.rpc().in_namespace(txn.namespace());
     let judge = async {
         let holds = conditions_hold(&client, &txn.write.conditions).await?;
         let then_fits = holds == Some(false) || makes_room(&client, then).await?;

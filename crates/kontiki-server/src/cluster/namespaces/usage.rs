@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
+use kontiki_client::rpc::request::GetUsages;
 use kontiki_types::namespace::{UsageQuery, Usages};
 use kontiki_types::{CallError, Denial, NamespaceId, NodeId};
 use tokio::time::{Instant, timeout};
@@ -90,7 +91,10 @@ async fn of_others(this: &ThisNode, query: &UsageQuery) -> Vec<(NodeId, Usages)>
         return Vec::new();
     };
     let others = map.nodes.iter().filter(|node| node.state.is_member() && node.id != this.node);
-    let ask = async |node| Some((node, client.usages_of(node, query).await.ok()?));
+    let ask = async |node| {
+        let request = GetUsages { query: query.clone() };
+        Some((node, client.rpc().send_to(node, request).await.ok()?))
+    };
     join_all(others.map(|node| ask(node.id))).await.into_iter().flatten().collect()
 }
 

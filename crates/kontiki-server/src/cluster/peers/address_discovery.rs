@@ -23,8 +23,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_client::request::{GetMap, GetStatus};
-use kontiki_client::{EndpointExt as _, NodeStatus, backoff};
+use kontiki_client::admin::NodeStatus;
+use kontiki_client::rpc::request::{GetMap, GetStatus};
+use kontiki_client::rpc::{EndpointExt as _, backoff};
 use kontiki_types::{NodeInfo, PartitionMap};
 use tokio::time::Instant;
 

@@ -10,8 +10,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_client::request::GetMap;
-use kontiki_client::{ClusterChange, EndpointExt as _, Join};
+use kontiki_client::rpc::request::GetMap;
+use kontiki_client::rpc::{ClusterChange, EndpointExt as _, Join};
 use kontiki_types::{CallError, NodeInfo, PartitionMap};
 use tokio::time::sleep;
 

@@ -19,8 +19,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_client::request::{GetMap, GetStatus};
-use kontiki_client::{Client, ClientOptions, Dial, EndpointExt as _};
+use kontiki_client::rpc::EndpointExt as _;
+use kontiki_client::rpc::request::{GetMap, GetStatus};
+use kontiki_client::{Client, ClientOptions, Dial};
 use kontiki_raft::{Dormancy, Members as _};
 use kontiki_types::problem::{Problem, Severity, code};
 use kontiki_types::{CallError, ClusterId, NodeId, PartitionId, PartitionMap};
@@ -101,7 +102,7 @@ pub(crate) async fn inform(map_copy: Arc<MapCopy>, clients: [Client; 3]) {
             .filter(|descriptor| descriptor.epoch.bounds > 1)
             .cloned()
             .collect();
-        clients.iter().for_each(|client| client.learn(&reshaped));
+        clients.iter().for_each(|client| client.rpc().learn(&reshaped));
     }
 }
 
@@ -112,7 +113,7 @@ pub(crate) async fn inform_of_leaders(replicas: Arc<Replicas>, clients: [Client;
     loop {
         match leaders.recv().await {
             Ok((partition, leader)) => {
-                clients.iter().for_each(|client| client.note_elected(partition, leader))
+                clients.iter().for_each(|client| client.rpc().note_elected(partition, leader))
             }
             // The clients find those leaders by redirects.
             Err(RecvError::Lagged(_)) => {}
@@ -293,7 +294,7 @@ async fn map_at(
 #[cfg(test)]
 mod tests {
     use futures::future::BoxFuture;
-    use kontiki_client::{Io, TcpDial};
+    use kontiki_client::dial::{Io, TcpDial};
     use kontiki_types::Reject;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 

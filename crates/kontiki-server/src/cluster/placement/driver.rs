@@ -12,8 +12,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_client::request::{ChangeCluster, TransferLeader};
-use kontiki_client::{Client, ClusterChange, Endpoint, EndpointExt as _, PartitionStatus};
+use kontiki_client::Client;
+use kontiki_client::admin::PartitionStatus;
+use kontiki_client::rpc::request::{ChangeCluster, TransferLeader};
+use kontiki_client::rpc::{ClusterChange, Endpoint, EndpointExt as _};
 use kontiki_placement::namespaces::kept_bounds;
 use kontiki_placement::{Classifier, LeaderPolicy, Step, View, probation_period};
 use kontiki_raft::Group;
@@ -204,7 +206,7 @@ impl Driver {
                 CALL_TIMEOUT
             }
         };
-        let Ok(statuses) = poller.status_within(timeout).await else { return POLL_EVERY };
+        let Ok(statuses) = poller.rpc().status_within(timeout).await else { return POLL_EVERY };
         let Ok(Held { map, partitioning, .. }) = self.this.system.read(system).await else {
             return POLL_EVERY;
         };
@@ -543,6 +545,7 @@ impl Driver {
             Step::TransferLeader { partition, from, to } => self
                 .client
                 .with_timeout(self.this.network.allow(CALL_TIMEOUT, 7))
+                .rpc()
                 .place_leader(partition, from, to)
                 .await
                 .map_err(Error::from),

@@ -12,7 +12,7 @@ mod verdict;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use kontiki_client::backoff;
+use kontiki_client::rpc::backoff;
 use kontiki_placement::change;
 use kontiki_raft::{Dormancy, Group};
 use kontiki_types::check::{CheckState, ROUND_PPM};
@@ -238,7 +238,7 @@ async fn give_up_damaged(this: &ThisNode) {
                     Role::Voter if stopped.contains(&(partition, replica)) => Ok(()),
                     Role::Voter => {
                         let finding =
-                            client.check_first_span(&descriptor.range.start).await?.finding;
+                            client.rpc().check_first_span(&descriptor.range.start).await?.finding;
                         if finding.as_ref().is_some_and(|finding| !finding.diverged.is_empty()) {
                             return Err(Error::new(
                                 ErrorKind::Unavailable,

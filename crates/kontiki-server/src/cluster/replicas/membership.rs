@@ -187,7 +187,7 @@ async fn check_have_applied_splits(
         return Ok(());
     }
     for node in leaving {
-        let reports = network.client(OPEN_TIMEOUT)?.reports_of(node, None).await?;
+        let reports = network.client(OPEN_TIMEOUT)?.rpc().reports_of(node, None).await?;
         let mut held =
             reports.iter().filter(|report| report.descriptor.id == own.id && report.has_state);
         if held.any(|report| report.descriptor.epoch.bounds < own.epoch.bounds) {

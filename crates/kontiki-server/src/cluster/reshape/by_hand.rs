@@ -298,7 +298,7 @@ impl Repartitioner<'_> {
         if add.is_empty() && remove.is_empty() {
             return Ok(());
         }
-        self.client.learn(std::slice::from_ref(right));
+        self.client.rpc().learn(std::slice::from_ref(right));
         let why = match self.client.change_replicas(right.id, right.epoch.conf, add, remove).await {
             Ok(()) => {
                 format!("{} is moving to the nodes of {}; ask again in a moment", right.id, left.id)

@@ -91,7 +91,7 @@ pub(crate) async fn gather(
     settings: Option<PartitionSettings>,
 ) -> Vec<ReplicaReport> {
     let Ok(client) = this.network.poller(REPORT_TIMEOUT) else { return Vec::new() };
-    join_all(nodes.map(|node| client.reports_of(node, settings)))
+    join_all(nodes.map(|node| client.rpc().reports_of(node, settings)))
         .await
         .into_iter()
         .flatten()

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kontiki_client::{NodeStatus, PartitionStatus};
+use kontiki_client::admin::{NodeStatus, PartitionStatus};
 use kontiki_types::check::DIVERGED;
 use kontiki_types::partition::Replica;
 use kontiki_types::{Descriptor, Error, ErrorKind, NodeId, NodeInfo, PartitionId, PartitionMap};

@@ -6,8 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_client::request::{ApplyTxnStep, EndTurns};
-use kontiki_client::{Client, Endpoint as _, EndpointExt as _, Seen};
+use kontiki_client::rpc::request::{ApplyTxnStep, EndTurns};
+use kontiki_client::rpc::{Endpoint as _, EndpointExt as _};
+use kontiki_client::{Client, Seen};
 use kontiki_proto::convert::{self, Answerer, header_with_token};
 use kontiki_proto::v1;
 use kontiki_proto::v1::stream_answer::Response as Answer;
@@ -266,7 +267,7 @@ impl KvService {
                 return Ok(convert::put_response(self.answerer(route), &reply));
             }
             let ((_, reply), header) =
-                Box::pin(self.write_anywhere(asked.body.into(), false, time)).await?;
+                Box::pin(self.write_anywhere(asked.body.into(), time)).await?;
             Ok(v1::PutResponse { header: Some(header), version: reply.version.0 })
         })
         .await
@@ -285,7 +286,7 @@ impl KvService {
                 return Ok(convert::delete_response(self.answerer(route), &reply));
             }
             let ((_, reply), header) =
-                Box::pin(self.write_anywhere(asked.body.into(), false, time)).await?;
+                Box::pin(self.write_anywhere(asked.body.into(), time)).await?;
             let from = Answerer { node: self.local.this().node, partition: Default::default() };
             Ok(v1::DeleteResponse {
                 header: Some(header),
@@ -322,8 +323,11 @@ impl KvService {
                 response.committed = group.and_then(|group| group.report_commit()).map(Into::into);
                 return Ok(response);
             }
-            let ((branch, reply), header) =
-                Box::pin(self.write_anywhere(asked.body, is_paged, time)).await?;
+            let mut txn = asked.body;
+            if !is_paged {
+                txn.forbid_paging();
+            }
+            let ((branch, reply), header) = Box::pin(self.write_anywhere(txn, time)).await?;
             let mut results: Vec<_> = reply.results.iter().cloned().map(op_result).collect();
             adds.fill(branch, &reply.results, &mut results);
             Ok(v1::WriteResponse {
@@ -355,7 +359,8 @@ impl KvService {
                 });
             }
             let (client, _place) = self.forward(space, time)?;
-            let unchanged = Box::pin(client.validate(asked.body)).await.map_err(client_failed)?;
+            let unchanged =
+                Box::pin(client.rpc().validate(asked.body)).await.map_err(client_failed)?;
             Ok(v1::ValidateResponse {
                 header: Some(header_with_token(self.local.this().node, &Token::default(), 0)),
                 unchanged,
@@ -429,10 +434,10 @@ impl KvService {
 
             let (client, _place) = self.forward(space, time)?;
             let seen = if to > Version::ZERO {
-                Box::pin(client.advance_clock(request.key, to)).await
+                Box::pin(client.rpc().advance_clock(request.key, to)).await
             } else {
                 let level = convert::read_level(request.level).map_err(failed)?;
-                Box::pin(client.clock(request.key, level)).await
+                Box::pin(client.rpc().clock(request.key, level)).await
             };
             let seen = seen.map_err(client_failed)?;
             Ok(v1::ClockResponse {

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
-use kontiki_client::{Client, Delivery, Update, WatchOptions};
+use kontiki_client::rpc::Delivery;
+use kontiki_client::{Client, Update, WatchOptions};
 use kontiki_proto::convert::Space;
 use kontiki_proto::{convert, error, v1};
 use kontiki_types::CallError;
@@ -93,7 +94,7 @@ impl Sources {
         space: Space,
         create: &v1::CreateWatch,
     ) -> Result<Source, CallError> {
-        let options = WatchOptions::from_request(create)?;
+        let options = WatchOptions::try_from(create)?;
         let token_bytes = if let Some(v1::create_watch::From::Mark(resume_token)) = &create.from {
             resume_token.len()
         } else {
@@ -112,6 +113,7 @@ impl Sources {
             }
         };
         Ok(forwarding(&self.client, local)
+            .rpc()
             .in_namespace(space.id())
             .watch(options)
             .map_ok(to_update)

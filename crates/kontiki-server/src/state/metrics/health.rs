@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use kontiki_client::NodeStatus;
+use kontiki_client::admin::NodeStatus;
 use kontiki_types::NodeId;
 use kontiki_types::partitioning::Capacity;
 use kontiki_types::problem::{Problem, code};

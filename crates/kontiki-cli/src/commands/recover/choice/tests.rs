@@ -1,8 +1,8 @@
 //! Tests which replica `recover` chooses when the replicas stopped at different stages of a split
 //! or merge.
 
-use kontiki::{Epoch, Role, key};
-use kontiki_client::Route;
+use kontiki::admin::{Epoch, Role, key};
+use kontiki_client::rpc::Route;
 
 use super::*;
 

@@ -5,8 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_client::request::{GetMap, GetStatus};
-use kontiki_client::{ClientOptions, Dial, EndpointExt as _, NodeStatus, Remote};
+use kontiki_client::admin::NodeStatus;
+use kontiki_client::rpc::request::{GetMap, GetStatus};
+use kontiki_client::rpc::{EndpointExt as _, Remote};
+use kontiki_client::{ClientOptions, Dial};
 use kontiki_types::address::canonical;
 use kontiki_types::{
     CallError, ClusterId, Level, NodeId, NodeState, PartitionId, PartitionMap, StoreId, Version,

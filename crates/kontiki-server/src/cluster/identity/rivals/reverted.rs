@@ -6,8 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_client::request::GetStatus;
-use kontiki_client::{EndpointExt as _, NodeStatus};
+use kontiki_client::admin::NodeStatus;
+use kontiki_client::rpc::EndpointExt as _;
+use kontiki_client::rpc::request::GetStatus;
 use kontiki_raft::Members as _;
 use kontiki_types::problem::{Problem, Severity, code};
 use kontiki_types::{NodeId, NodeInfo};

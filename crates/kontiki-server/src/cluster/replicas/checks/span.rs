@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures::TryFutureExt as _;
 use futures::future::{join_all, try_join_all};
+use kontiki_client::rpc::request::CheckPage;
 use kontiki_raft::Group;
 use kontiki_storage::machine::{describe_span, share_before};
 use kontiki_types::check::{
@@ -348,7 +349,8 @@ impl Comparison<'_> {
             .this
             .network
             .client(self.pace.page_within)?
-            .check_page(replica.node, request)
+            .rpc()
+            .send_to(replica.node, CheckPage { page: request })
             .await;
         let why = match reply {
             Ok(Err(why))
