@@ -98,7 +98,6 @@ pub use store::s3::S3;
 pub use summary::Summary;
 
 /// The items that `kontiki recover`, `import`, `export` and `namespace create` share with backups.
-#[doc(hidden)]
 pub mod shared {
     pub use crate::format::row::{SavedRow, lifetimes};
     #[cfg(feature = "rocksdb")]

@@ -18,7 +18,6 @@ pub mod error;
 mod metadata;
 mod pack;
 pub mod v1;
-#[doc(hidden)]
 pub mod wire;
 
 pub(crate) use metadata::EXPLANATION_METADATA;

@@ -31,7 +31,6 @@
 
 mod calls;
 mod election;
-#[doc(hidden)]
 pub mod inspect;
 mod lease_guard;
 mod live;

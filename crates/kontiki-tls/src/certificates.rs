@@ -70,7 +70,6 @@ impl Certificates {
 
     /// Returns whether there are trusted authorities. Replacing the certificates does not change
     /// that.
-    #[doc(hidden)]
     pub fn has_authorities(&self) -> bool {
         !self.loaded().authorities.is_empty()
     }

@@ -10,7 +10,6 @@
 mod caller;
 mod change;
 mod grant;
-#[doc(hidden)]
 pub(crate) mod logins;
 mod need;
 mod policy;

@@ -16,7 +16,6 @@ pub fn of_https(address: &str) -> Option<&str> {
 }
 
 /// Returns whether two addresses differ at most in their spelling: see [`canonical`].
-#[doc(hidden)]
 pub fn same(one: &str, other: &str) -> bool {
     canonical(one) == canonical(other)
 }
@@ -24,7 +23,6 @@ pub fn same(one: &str, other: &str) -> bool {
 /// Returns a normalized form of an address, for comparisons. It ignores the scheme, case, a host
 /// name's final dot and the notation of numbers, and treats `localhost` as `127.0.0.1`. Host names
 /// are not resolved.
-#[doc(hidden)]
 pub fn canonical(address: &str) -> String {
     let address = of_https(address).unwrap_or_else(|| without_url(address)).to_ascii_lowercase();
     let Some((host, Ok(port))) =

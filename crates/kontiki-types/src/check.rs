@@ -16,7 +16,6 @@ pub const ROUND_PPM: u32 = 1_000_000;
 
 /// The error text with which a diverged replica answers a check. The fault in its status contains
 /// the same words. Nodes of all releases recognise divergence by them, so they must not change.
-#[doc(hidden)]
 pub const DIVERGED: &str = "it has diverged from the majority";
 
 /// The log entries of a check.
@@ -110,14 +109,12 @@ pub struct CheckedSpan {
     /// What is wrong at the end of the span, if anything.
     pub finding: Option<Finding>,
     /// The position of the partition's next span. Empty after its last span.
-    #[doc(hidden)]
     pub next: Bytes,
 }
 
 impl CheckedSpan {
     /// Returns the result for a partition that is checked no further, because some of its
     /// `replicas` have diverged.
-    #[doc(hidden)]
     pub fn of_diverged(
         partition: PartitionId,
         replicas: usize,

@@ -9,7 +9,6 @@ use std::fmt;
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
-#[doc(hidden)]
 pub use self::escapes::is_hidden;
 pub use self::escapes::{escape, unescape};
 use crate::id::NamespaceId;
@@ -19,7 +18,6 @@ pub const NAMESPACE_PREFIX_BYTES: usize = 4;
 
 /// What follows the name of a lock or an election in the keys of its candidates, and ends the home
 /// key of their leases.
-#[doc(hidden)]
 pub const LOCK_MARKER: &str = "/.lock/";
 
 /// The internal key of a user key: `namespace (u32, big endian) ++ user`.

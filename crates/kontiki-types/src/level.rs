@@ -66,7 +66,6 @@ impl Level {
     pub const TABLE_MARKS: Self = Self(19);
 
     /// Says why a cluster at this level, which is below the floor, does not serve.
-    #[doc(hidden)]
     pub fn below_floor(self) -> String {
         format!(
             "the cluster is at level {self}, and serves this version from level {} on; run this \

@@ -28,7 +28,6 @@
 
 pub mod access;
 pub mod address;
-#[doc(hidden)]
 pub mod browser;
 pub mod check;
 pub mod command;
@@ -60,7 +59,6 @@ mod write;
 mod write_reply;
 
 /// The passwords and roles that etcd's `Auth` service manages.
-#[doc(hidden)]
 pub mod logins {
     pub use crate::access::logins::{Account, LoginChange, Logins, Password, Permission};
 }

@@ -3,9 +3,7 @@
 mod prefix;
 mod validation;
 
-#[doc(hidden)]
 pub use self::prefix::at_most_under;
-#[doc(hidden)]
 pub use self::validation::DELETED_KEYS;
 pub use self::validation::{
     batch_get_bytes, check_batch_get_answer, check_key, check_range, check_read, check_read_ranges,

@@ -25,10 +25,8 @@ use crate::{KeyRange, NamespaceId, Reject, Version, key};
 /// The name of [`NamespaceId::DEFAULT`].
 pub const DEFAULT_NAME: &str = "default";
 /// The name of the namespace in which backup schedules hold their elections.
-#[doc(hidden)]
 pub const BACKUP_ELECTIONS: &str = "kontiki.backup-schedule";
 /// The start of the temporary name under which a restore fills a namespace.
-#[doc(hidden)]
 pub const DRAFT_PREFIX: &str = "restoring-";
 /// The id of the first namespace that is created.
 const FIRST: NamespaceId = NamespaceId(2);

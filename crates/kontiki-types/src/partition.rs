@@ -292,7 +292,6 @@ impl PartitionMap {
 
     /// Returns the member at an address, however the address is spelled. If there is no such
     /// member, returns the newest former member that had the address.
-    #[doc(hidden)]
     pub fn node_at(&self, addr: &str) -> Option<&NodeInfo> {
         let addr = address::canonical(addr);
         let there = self.nodes.iter().filter(|node| address::canonical(&node.addr) == addr);

@@ -47,7 +47,7 @@ pub struct Problem {
 }
 
 impl Problem {
-    #[doc(hidden)]
+    /// Creates a problem that concerns no particular node.
     pub fn new(
         code: &str,
         severity: Severity,
@@ -63,7 +63,7 @@ impl Problem {
         }
     }
 
-    #[doc(hidden)]
+    /// Attributes the problem to a node.
     pub fn on(self, node: NodeId) -> Self {
         Self { node: Some(node), ..self }
     }
@@ -83,10 +83,10 @@ impl fmt::Display for Problem {
 }
 
 /// What one node contributes to the list of problems, beyond its status.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NodeProblems {
+    /// The node.
     pub node: NodeId,
     /// The problems that only this node can see. They quote no keys.
     pub problems: Vec<Problem>,
@@ -108,7 +108,6 @@ pub struct NodeProblems {
 }
 
 /// What a node's pings show about its link to another member.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PeerLink {
@@ -132,6 +131,7 @@ pub struct PeerLink {
 }
 
 impl NodeProblems {
+    /// Creates the contribution of a node that knows of no links, elections or certificate.
     pub fn new(
         node: NodeId,
         problems: Vec<Problem>,
@@ -143,7 +143,7 @@ impl NodeProblems {
 }
 
 /// The values of [`Problem::code`].
-#[doc(hidden)]
+#[allow(missing_docs, reason = "the manual explains each code")]
 pub mod code {
     pub const NO_MAJORITY: &str = "no-majority";
     pub const NO_LEADER: &str = "no-leader";

@@ -21,14 +21,12 @@ pub struct Replication {
 
 impl Replication {
     /// Combines the cluster's factor with those of the namespaces.
-    #[doc(hidden)]
     pub fn new(cluster: u32, namespaces: BTreeMap<NamespaceId, u32>) -> Self {
         Self { cluster, namespaces }
     }
 
     /// Sets the cluster's factor for a restore. Without `replicas`, it is the recorded one, which
     /// an older cluster may have given as an even number, and rounded down.
-    #[doc(hidden)]
     pub fn restore_with(&mut self, replicas: Option<u32>) {
         self.cluster = replicas.unwrap_or(odd(self.cluster as usize) as u32);
     }
@@ -41,28 +39,24 @@ impl Replication {
     /// Returns the replication factor of a partition, which is the highest that applies to any of
     /// its keys. All calls depend on the system partition, so it has the highest factor in the
     /// cluster.
-    #[doc(hidden)]
     pub fn of_partition(&self, descriptor: &Descriptor) -> u32 {
         factor_of(self.cluster, &self.namespaces, descriptor)
     }
 
     /// Returns how many replicas a partition gets in a cluster of `nodes` nodes: its replication
     /// factor or, if there are too few nodes, the highest odd number that does not exceed `nodes`.
-    #[doc(hidden)]
     pub fn possible(&self, descriptor: &Descriptor, nodes: usize) -> usize {
         odd(nodes.min(self.of_partition(descriptor) as usize))
     }
 
     /// Returns the internal keys at which the replication factor changes from one namespace to the
     /// next.
-    #[doc(hidden)]
     pub fn bounds(&self) -> BTreeSet<Bytes> {
         bounds(self.cluster, &self.namespaces)
     }
 }
 
 /// Checks a new replication factor.
-#[doc(hidden)]
 pub fn check_factor(replicas: u32) -> Result<(), Reject> {
     let why = match replicas {
         0 => "the number of replicas is 0; give 1, 3, 5 or 7".to_owned(),
@@ -84,13 +78,11 @@ pub fn check_factor(replicas: u32) -> Result<(), Reject> {
 
 /// Rounds down to an odd number, because four voters tolerate no more failures than three. 0
 /// stays 0.
-#[doc(hidden)]
 pub fn odd(count: usize) -> usize {
     count.saturating_sub(1) | (count & 1)
 }
 
 /// Like [`Replication::of_partition`], for factors that are not stored in a `Replication`.
-#[doc(hidden)]
 pub fn factor_of(
     cluster: u32,
     namespaces: &BTreeMap<NamespaceId, u32>,
@@ -113,7 +105,6 @@ pub fn factor_of(
 }
 
 /// Like [`Replication::bounds`], for factors that are not stored in a `Replication`.
-#[doc(hidden)]
 pub fn bounds(cluster: u32, namespaces: &BTreeMap<NamespaceId, u32>) -> BTreeSet<Bytes> {
     let factor = |id: u32| namespaces.get(&NamespaceId(id)).copied().unwrap_or(cluster);
     let edges = namespaces.keys().flat_map(|id| [id.0, id.0.saturating_add(1)]);

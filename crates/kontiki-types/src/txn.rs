@@ -130,7 +130,6 @@ impl Part {
 
     /// Returns whether the part belongs to a read barrier: a write without operations, whose
     /// conditions only lock keys. It has an else branch, and begins with a [`barrier_condition`].
-    #[doc(hidden)]
     pub fn is_read_barrier(&self) -> bool {
         let is_barrier = |first: &Condition<Bytes>| {
             *first == barrier_condition(Bytes::copy_from_slice(first.key()))
@@ -144,7 +143,6 @@ impl Part {
 /// Returns the condition with which a read barrier begins in each partition. It cannot hold, so the
 /// partition evaluates no further condition, but locks them all for the else branch. Their ranges
 /// may therefore have any number of rows.
-#[doc(hidden)]
 pub fn barrier_condition(key: Bytes) -> Condition<Bytes> {
     Condition::VersionBelow { key, version: Version::ZERO }
 }

@@ -404,7 +404,6 @@ impl NodeBuilder {
     /// Marks a new cluster's split keys as taken over from a former cluster, as `restore` and
     /// `recover` do. It is then unknown which of them a user requested, so the cluster starts with
     /// merging off. Has no effect on an existing cluster.
-    #[doc(hidden)]
     pub fn inherited_boundaries(mut self, is_inherited: bool) -> Self {
         self.options.inherits_split_keys = is_inherited;
         self
@@ -412,7 +411,6 @@ impl NodeBuilder {
 
     /// The version that the node reports in its status and metrics. The `kontiki` program adds its
     /// commit here, so that this crate need not be compiled for each commit.
-    #[doc(hidden)]
     pub fn version(mut self, version: &'static str) -> Self {
         self.options.version = Some(version);
         self
@@ -420,14 +418,12 @@ impl NodeBuilder {
 
     /// Names the function that makes the node's [`Dial`], for its connections to other nodes.
     /// `kontiki local` uses it to cut and delay links.
-    #[doc(hidden)]
     pub fn dial_with(mut self, make: fn() -> Arc<dyn Dial>) -> Self {
         self.options.dial = Some(make);
         self
     }
 
     /// Replaces the data directory, so that a test can start another node with the same settings.
-    #[doc(hidden)]
     pub fn data_dir(mut self, data_dir: impl Into<PathBuf>) -> Self {
         self.options.data_dir = data_dir.into();
         self
@@ -464,7 +460,6 @@ impl NodeBuilder {
 
     /// Starts the node in an environment that the caller supplies, and always on the caller's
     /// runtime. For tests.
-    #[doc(hidden)]
     pub async fn start_in(self, env: crate::base::env::Env) -> Result<Node, Error> {
         Node::start_in(env, self.finish()?).await
     }

@@ -99,7 +99,6 @@ impl Cluster {
     ///
     /// # Errors
     /// There is no such node.
-    #[doc(hidden)]
     pub async fn set_latency(
         &self,
         one: NodeId,

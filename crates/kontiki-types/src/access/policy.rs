@@ -90,7 +90,6 @@ impl Policy {
 
     /// Like [`Policy::with`], and adds the permissions of etcd's roles to the grants of their
     /// users.
-    #[doc(hidden)]
     pub fn with_logins(mut rules: Rules, namespaces: Namespaces, logins: Logins) -> Self {
         for user in rules.users.values_mut() {
             user.grants.retain(|grant| !grant.namespace().is_some_and(|id| namespaces.is_gone(id)));
@@ -196,21 +195,18 @@ impl Policy {
     }
 
     /// etcd's accounts and roles.
-    #[doc(hidden)]
     pub fn logins(&self) -> &Logins {
         &self.logins
     }
 
     /// Returns whether etcd's authentication requires the rules to be enforced on a call, even if
     /// the cluster does not otherwise require authentication.
-    #[doc(hidden)]
     pub fn protects(&self, need: Need<'_>) -> bool {
         self.protected.covers(need)
     }
 
     /// Returns the namespaces that took over another namespace's name at a version above `clock`,
     /// each with that version, newest first.
-    #[doc(hidden)]
     pub fn named_after(&self, clock: Version) -> impl Iterator<Item = (Version, NamespaceId)> {
         self.namings.iter().rev().copied().take_while(move |(version, _)| *version > clock)
     }

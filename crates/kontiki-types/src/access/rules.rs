@@ -66,7 +66,6 @@ pub struct UserKey {
 pub struct AuthorityId(pub [u8; 8]);
 
 /// Returns the authority of each key, or `None` if no key has one.
-#[doc(hidden)]
 pub fn authorities_of<'k>(
     keys: impl Iterator<Item = &'k UserKey>,
 ) -> Option<Vec<Option<AuthorityId>>> {
@@ -75,7 +74,6 @@ pub fn authorities_of<'k>(
 }
 
 /// Gives decoded keys the result of [`authorities_of`].
-#[doc(hidden)]
 pub fn set_authorities<'k>(
     keys: impl Iterator<Item = &'k mut UserKey>,
     authorities: Vec<Option<AuthorityId>>,

@@ -102,7 +102,6 @@ impl NamespaceChange {
 
     /// Returns whether the change sets a limit in [`Quotas::total_bytes`], which needs a pinned
     /// namespace.
-    #[doc(hidden)]
     pub fn limits_total_bytes(&self) -> bool {
         let (Self::Create { quotas, .. } | Self::SetQuotas { quotas, .. }) = self else {
             return false;
@@ -181,7 +180,6 @@ impl NamespaceChange {
     }
 
     /// Returns the error with which [`NamespaceChange::PinOnce`] is rejected.
-    #[doc(hidden)]
     pub fn freed_name(name: &str) -> Reject {
         Reject::invalid(format!(
             "the pinned namespace {name} was renamed or deleted; undo that, restore or import into \

@@ -4,7 +4,6 @@
 use crate::{Reject, RequestId, Version};
 
 /// A version or request id that a caller has kept from an earlier call and sends with a request.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Held {

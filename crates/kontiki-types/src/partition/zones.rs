@@ -9,7 +9,6 @@ use crate::id::{NodeId, PartitionId};
 impl NodeInfo {
     /// Returns the node's failure domains, the smallest first. The zone `HOST@ZONE` gives two:
     /// itself, and `ZONE`.
-    #[doc(hidden)]
     pub fn failure_domains(&self) -> impl Iterator<Item = &str> {
         let outer = self.zone.rsplit_once('@').map_or("", |(_, outer)| outer);
         [self.zone.as_str(), outer].into_iter().filter(|name| !name.is_empty())
@@ -24,7 +23,6 @@ impl PartitionMap {
     /// A zone or host that contains all members is omitted, because such a cluster is not meant to
     /// survive its failure. Partitions with a single voter are omitted too. Hosts are told apart by
     /// the members' addresses, and all loopback addresses count as one host.
-    #[doc(hidden)]
     pub fn zone_risks(&self) -> BTreeMap<String, Vec<PartitionId>> {
         let members = || self.nodes.iter().filter(|node| node.state.is_member());
         let mut domains = BTreeMap::<String, BTreeSet<NodeId>>::new();
@@ -56,7 +54,6 @@ impl PartitionMap {
     /// Returns a label for the zone, or else the host, that holds all replicas of a replicated
     /// cluster, if there is one. This is the case that [`PartitionMap::zone_risks`] omits. Nodes on
     /// loopback that have different zones count as different hosts.
-    #[doc(hidden)]
     pub fn sole_domain(&self) -> Option<String> {
         let members = || self.nodes.iter().filter(|node| node.state.is_member());
         let is_replicated = self

@@ -186,7 +186,6 @@ impl Range {
     /// Returns a request for the smallest page that starts at the same key. Send it after
     /// [`Refusal::AnswerTooLarge`], which occurs if many very large pairs follow small ones.
     /// Returns `None` if this request already asks for the smallest page.
-    #[doc(hidden)]
     pub fn smaller_page(&self) -> Option<Self> {
         (self.limit > PAGE_PAIRS_MIN).then(|| Self { limit: PAGE_PAIRS_MIN, ..self.clone() })
     }
@@ -427,13 +426,11 @@ impl Txn {
 
     /// Like [`Txn::check`], with the highest limits that a node can be given. Replicas enforce
     /// these limits, whatever their own settings are.
-    #[doc(hidden)]
     pub fn check_raised(&self) -> Result<(), Refusal> {
         self.check_within(PINNED_RAISED_OPS_MAX, PINNED_CHANGE_BYTES_MAX)
     }
 
     /// Returns whether the transaction is beyond the default limits.
-    #[doc(hidden)]
     pub fn is_raised(&self) -> bool {
         // The sum over all blocks is an upper bound on the number of operations that count, and
         // computing it needs no allocation.

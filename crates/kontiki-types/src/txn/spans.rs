@@ -53,7 +53,6 @@ impl Spans {
 /// Returns the keys that a write changes whatever versions and values they have. Writes that
 /// compete for such a key all succeed, one after another, whereas the first of them fails the
 /// conditions of all those that compare it.
-#[doc(hidden)]
 pub fn blind_writes<'a>(
     conditions: impl Iterator<Item = &'a Condition<Bytes>>,
     ops: impl Iterator<Item = &'a Op<Bytes>>,

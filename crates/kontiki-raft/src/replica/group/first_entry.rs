@@ -28,7 +28,6 @@ impl Group {
 
     /// Like [`Group::initialize`], even if a split created the partition. Its former data must have
     /// been given up.
-    #[doc(hidden)]
     pub async fn initialize_empty(&self) -> Result<(), CallError> {
         match self.raft().initialize(voters(&self.descriptor())).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
