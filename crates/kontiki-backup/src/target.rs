@@ -29,7 +29,7 @@ pub(crate) trait Destination: Send + Sync {
     fn commit(&self, manifest: &Manifest, base: Option<&Location>) -> Result<(), Error>;
 }
 
-struct Held {
+struct GuardedDestination {
     destination: Box<dyn Destination>,
     /// Declared last, so that it is dropped after the destination.
     _until_released: DropGuard,
@@ -39,7 +39,7 @@ struct Held {
 /// even if the backup was cancelled.
 pub(crate) struct Target {
     pub dir: Location,
-    held: Arc<OffThread<Held>>,
+    held: Arc<OffThread<GuardedDestination>>,
     released: CancellationToken,
 }
 
@@ -59,7 +59,7 @@ impl Target {
                 Box::new(Claimed::claim_contested(&dir, &reporter)?)
             };
             let released = CancellationToken::new();
-            let held = Arc::new(off_thread(Held {
+            let held = Arc::new(off_thread(GuardedDestination {
                 destination,
                 _until_released: released.clone().drop_guard(),
             }));

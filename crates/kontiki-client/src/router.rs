@@ -504,7 +504,7 @@ impl Router {
         match action {
             Action::Relocate if learned && free => {}
             Action::Relocate => {
-                call.turn += 1;
+                call.rotation += 1;
                 if free && self.map.view().generation > generation {
                     return Ok(Next::Again);
                 }
@@ -512,7 +512,7 @@ impl Router {
             }
             Action::Follow(Some(leader)) => {
                 self.map.set_leader(target.partition, leader);
-                call.turn = 0;
+                call.rotation = 0;
 
                 // If the leader's address is silent, the call returns to the nodes that redirect
                 // it. None of those attempts counts as a failure, so the call would never learn
@@ -533,7 +533,7 @@ impl Router {
             Action::Follow(None) | Action::Elsewhere => self.move_on(call, target).await?,
             Action::Replaced => {
                 self.map.forget_leader(target.partition, target.node);
-                call.turn += 1;
+                call.rotation += 1;
                 if let Err(error) = self.refresh(call, generation).await
                     && self.is_hopeless(&error)
                 {
@@ -560,11 +560,11 @@ impl Router {
             self.pause(call, Duration::ZERO).await?;
             // Other failed attempts may have cleared the cached leader meanwhile.
             self.map.set_leader(target.partition, leader);
-            call.turn = 0;
+            call.rotation = 0;
             return Ok(());
         }
 
-        call.turn += 1;
+        call.rotation += 1;
         // If the nodes have moved to new addresses, nothing at the old addresses sends a redirect,
         // so refresh the map periodically.
         if call.failures.is_multiple_of(FAILURES_PER_REFRESH)

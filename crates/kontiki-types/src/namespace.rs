@@ -18,7 +18,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 pub use self::change::NamespaceChange;
-pub use self::held::Held;
+pub use self::held::Remembered;
 use crate::limits::{NAMESPACE_NAME_BYTES_MAX, NAMESPACE_WEIGHT_MAX};
 use crate::{KeyRange, NamespaceId, Reject, Version, key};
 

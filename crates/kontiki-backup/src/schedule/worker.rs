@@ -151,7 +151,7 @@ impl Worker {
     async fn lead(&mut self) {
         let mut is_due = false;
         loop {
-            let pause = match self.turn(is_due).await {
+            let pause = match self.run_round(is_due).await {
                 Ok(pause) => {
                     self.failures = 0;
                     is_due = true;
@@ -206,7 +206,7 @@ impl Worker {
 
     /// Takes a backup if `is_due` is set or the newest backup is old enough, and prunes. Returns
     /// the time until the next backup.
-    pub(crate) async fn turn(&mut self, is_due: bool) -> Result<Duration, Error> {
+    pub(crate) async fn run_round(&mut self, is_due: bool) -> Result<Duration, Error> {
         let since = Instant::now();
         let every = self.schedule.policy.every;
         let (shelf, lineage) = self.look().await?;
@@ -235,7 +235,7 @@ impl Worker {
         Ok(every.saturating_sub(since.elapsed()))
     }
 
-    /// Waits for the proof that a turn has started, and prunes.
+    /// Waits for the proof that a round has started, and prunes.
     #[cfg(all(test, feature = "rocksdb", feature = "s3"))]
     pub(crate) async fn settle(&mut self) {
         while !self.proof.is_empty() {

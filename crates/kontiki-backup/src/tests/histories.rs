@@ -243,7 +243,7 @@ impl World {
         self.client().await;
         let before = self.listed().await;
         let (_, worker) = self.running.as_mut().expect("it runs");
-        worker.turn(true).await.expect("a backup");
+        worker.run_round(true).await.expect("a backup");
         worker.settle().await;
         let after = self.listed().await;
         let lacks =

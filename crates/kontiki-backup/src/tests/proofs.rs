@@ -153,7 +153,7 @@ async fn a_difference_is_listed_is_not_restored_and_is_followed_by_a_proven_full
     let schedule = Schedule::new(&client, &root).prove_every(Duration::ZERO).metrics_of(&node);
     let mut worker = Worker::new(schedule, watch::channel(None).0);
     let mut next = async || {
-        worker.turn(true).await.expect("a backup");
+        worker.run_round(true).await.expect("a backup");
         worker.settle().await;
         list(&root).await.expect("listed").pop().expect("a backup")
     };
@@ -214,7 +214,7 @@ async fn the_chain_of_an_older_release_is_continued_only_if_it_matches_and_is_ot
 
         let mut worker = Worker::new(Schedule::new(&client, &root).keep(1), watch::channel(None).0);
         for _ in 0..2 {
-            worker.turn(true).await.expect("a backup");
+            worker.run_round(true).await.expect("a backup");
             worker.settle().await;
         }
 

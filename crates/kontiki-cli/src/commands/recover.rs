@@ -25,7 +25,7 @@ use kontiki::{NodeId, limits};
 use kontiki_backup::shared::{Plan, TargetDir};
 use serde_json::{Value, json};
 
-use self::choice::{Held, Piece};
+use self::choice::{Piece, SurvivingReplica};
 use self::losses::Loss;
 use self::survey::Survey;
 use super::backup::{note, shown_in};
@@ -205,10 +205,9 @@ fn check(
 
 /// Returns whether some rows come from a directory that has lost the records of its replicas.
 fn has_stand_in(survey: &Survey) -> bool {
-    survey
-        .pieces
-        .iter()
-        .any(|piece| !piece.is_system() && piece.source.as_ref().is_some_and(Held::is_stand_in))
+    survey.pieces.iter().any(|piece| {
+        !piece.is_system() && piece.source.as_ref().is_some_and(SurvivingReplica::is_stand_in)
+    })
 }
 
 /// Describes what damage has cost, or returns `None` if it has cost nothing.
@@ -273,7 +272,7 @@ fn report(survey: &Survey) -> Vec<Value> {
             "last": log.map(|source| end(source.found.last)),
             "majority_seen": piece.has_quorum(),
             "not_seen": piece.not_seen().iter().map(|node| node.0).collect::<Vec<_>>(),
-            "failed_check": source.and_then(Held::failed_check).map(findings::to_json),
+            "failed_check": source.and_then(SurvivingReplica::failed_check).map(findings::to_json),
             "broken": survey
                 .broken
                 .get(&id)
@@ -305,7 +304,7 @@ fn lines(survey: &Survey, encoding: Encoding) -> String {
                 None if node.is_none() => "EVERYTHING: no replica is left".to_owned(),
                 None if nodes.is_empty() => "what was damaged".to_owned(),
                 None => format!("what was damaged, and what only {} knew", nodes.join(", ")),
-                Some(_) if source.and_then(Held::failed_check).is_some() => {
+                Some(_) if source.and_then(SurvivingReplica::failed_check).is_some() => {
                     "ANYTHING: it has failed a check".to_owned()
                 }
                 Some(_)

@@ -13,7 +13,7 @@ use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
 use kontiki_proto::{convert, v1};
 use kontiki_types::limits::{SCAN_PAGE_BYTES_MAX, SCAN_ROWS_MAX};
-use kontiki_types::namespace::Held;
+use kontiki_types::namespace::Remembered;
 use kontiki_types::read::{Change, Changes, ReadData};
 use kontiki_types::{CallError, Error, KeyRange, ReadLevel, Reject, Token, Version, limits};
 
@@ -142,8 +142,11 @@ fn pages(
 impl Pager {
     async fn page(&mut self) -> Result<ChangesPage, CallError> {
         limits::check_range(&self.left.range)?;
-        let mut held =
-            self.version.map(Held::Snapshot).into_iter().chain([Held::After(self.left.after)]);
+        let mut held = self
+            .version
+            .map(Remembered::Snapshot)
+            .into_iter()
+            .chain([Remembered::After(self.left.after)]);
         held.try_for_each(|held| held.check(self.client.named_at))?;
 
         let router = self.client.router();

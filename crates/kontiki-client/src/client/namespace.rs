@@ -1,7 +1,7 @@
 //! Clients for other namespaces, and the calls that create, change and list namespaces.
 
 use kontiki_types::namespace::{
-    DEFAULT_NAME, Held, Namespace, NamespaceChange, NamespaceList, QuotaChange, Selection,
+    DEFAULT_NAME, Namespace, NamespaceChange, NamespaceList, QuotaChange, Remembered, Selection,
     check_name,
 };
 use kontiki_types::{Descriptor, Error, ErrorKind, KeyRange, NamespaceId, ReadLevel, Reject};
@@ -50,7 +50,7 @@ impl Client {
     /// belonged to another namespace.
     pub(super) fn check_level(&self, level: &ReadLevel) -> Result<(), Reject> {
         match level {
-            ReadLevel::Snapshot(version) => Held::Snapshot(*version).check(self.named_at),
+            ReadLevel::Snapshot(version) => Remembered::Snapshot(*version).check(self.named_at),
             _ => Ok(()),
         }
     }

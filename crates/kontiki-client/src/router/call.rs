@@ -63,11 +63,11 @@ pub(crate) struct Call {
     pub(super) attempts: u32,
     pub(super) pauses: u32,
     pub(super) redirects: u32,
-    /// The number of attempts that found no node to serve the call. Unlike `turn`, it is not reset
+    /// The number of attempts that found no node to serve the call. Unlike `rotation`, it is not reset
     /// by a leader hint, because the hint may point to an unreachable address again.
     pub(super) failures: u32,
     /// Incremented when the next attempt should go to another replica.
-    pub(super) turn: usize,
+    pub(super) rotation: usize,
     /// Where the last failed attempt went.
     pub(super) last_target: Option<(PartitionId, NodeId)>,
     /// Boxed, because every call moves this struct several times and few calls have an error.
@@ -108,7 +108,7 @@ impl Call {
             pauses: 0,
             redirects: 0,
             failures: 0,
-            turn: 0,
+            rotation: 0,
             last_target: None,
             last_error: None,
             before_redirect: None,

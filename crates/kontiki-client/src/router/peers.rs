@@ -231,12 +231,12 @@ impl Peers {
     }
 
     /// Returns an endpoint that reaches `node` through a responsive node as a proxy. If there are
-    /// several possible proxies, `turn` selects one in round-robin order.
+    /// several possible proxies, `rotation` selects one in round-robin order.
     pub(crate) fn detour(
         &self,
         map: &PartitionMap,
         node: NodeId,
-        turn: usize,
+        rotation: usize,
     ) -> Option<Arc<dyn Endpoint>> {
         let own = map.node(node).map(|info| info.addr.as_str());
         let by_addr = self.by_addr.lock();
@@ -246,7 +246,7 @@ impl Peers {
             .map(|(_, endpoint)| endpoint);
         let answering: Vec<_> =
             others.filter(|endpoint| endpoint.contact() == Contact::Answers).collect();
-        let (before, first) = answering.split_at(turn.checked_rem(answering.len())?);
+        let (before, first) = answering.split_at(rotation.checked_rem(answering.len())?);
         first.iter().chain(before).find_map(|endpoint| endpoint.variant(Variant::Toward(node)))
     }
 

@@ -32,8 +32,8 @@ impl Router {
         let mut everyone = self.peers.everyone(&view.map);
         if view.generation > 0 && !everyone.is_empty() {
             // Start at a random node each time, because any one node may have a stale map.
-            let turn = self.pace.pick(everyone.len());
-            everyone.rotate_left(turn);
+            let rotation = self.pace.pick(everyone.len());
+            everyone.rotate_left(rotation);
         }
 
         // A crash loop leaves many members without replicas, and each of them may cost a timeout.

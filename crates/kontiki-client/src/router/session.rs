@@ -40,7 +40,7 @@ use tokio::time::{Instant, timeout};
 
 use self::reply_size::WINDOW_BYTES;
 pub(super) use self::reply_size::{REPLY_BYTES_MIN, reply_bytes};
-use self::wait_queue::{Place, RESERVED_FOR, WaitQueue};
+use self::wait_queue::{Arrival, RESERVED_FOR, WaitQueue};
 use super::takeover::TAKE_OVER_AFTER;
 
 /// A session that has had no free sequence number for this long is replaced, even if most of its
@@ -234,7 +234,7 @@ impl State {
 /// A caller in the wait queue. Dropping it passes its turn on.
 struct Waiter {
     slot: Arc<Slot>,
-    place: Place,
+    place: Arrival,
     reply_bytes: u64,
     attempts_before: u64,
     /// When this caller began to open a session.

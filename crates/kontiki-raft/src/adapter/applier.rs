@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kontiki_storage::machine::{self, Applied, Held, Machine, Survey};
+use kontiki_storage::machine::{self, Applied, Machine, PendingBatch, Survey};
 use kontiki_storage::mvcc::{Prefetch, Prefetcher};
 use kontiki_types::{Fault, limits};
 use openraft::EntryPayload;
@@ -30,7 +30,7 @@ pub(super) struct Lent {
 /// The outcome of trying to apply one group's entries.
 #[allow(clippy::large_enum_variant, reason = "the large variant is the usual one")]
 pub(super) enum Outcome {
-    Applied(Result<Result<Applied, Held>, Fault>),
+    Applied(Result<Result<Applied, PendingBatch>, Fault>),
     /// The entries were not applied, because the pre-scan of their ranges for tombstones is
     /// unfinished. See [`Applier::resume`].
     Postponed(Vec<Prepared>),

@@ -206,7 +206,7 @@ impl Endpoints {
     /// for it.
     fn messages(self, queued: mpsc::Receiver<Append>) -> impl Stream<Item = Envelope> {
         stream::unfold((self, queued), |(endpoints, mut queued)| async move {
-            let first = worker::recv_after_turn(&mut queued).await?;
+            let first = worker::recv_after_iteration(&mut queued).await?;
             endpoints.taken.wake();
             let (kind, (payload, bodies)) = match endpoints.lane {
                 Lane::Single => (kind::APPEND, codec::encode_append(&first.request)),

@@ -1,5 +1,4 @@
-//! The Raft worker of a node: one tokio task that runs the tasks of all groups in a loop. One
-//! iteration of this loop is called a `Turn` in the code.
+//! The Raft worker of a node: one tokio task that runs the tasks of all groups in a loop.
 //!
 //! ```text
 //!   proposals, messages, fsyncs ──> one iteration: all ready tasks and the tasks that they wake, in FIFO order
@@ -30,10 +29,10 @@ use tokio::time::{Duration, Instant};
 
 /// A worker iteration that has run this long stops polling its tasks after the current pass, so
 /// that its batched output is not delayed.
-const TURN_TIME_MAX: Duration = Duration::from_millis(2);
+const ITERATION_TIME_MAX: Duration = Duration::from_millis(2);
 /// The maximum number of passes per iteration. The time limit is not enough, because a simulated
 /// clock is paused during an iteration.
-const TURN_PASSES_MAX: usize = 16;
+const ITERATION_PASSES_MAX: usize = 16;
 
 type Task = BoxFuture<'static, ()>;
 type Deferred = Vec<Box<dyn FnOnce()>>;
@@ -127,10 +126,10 @@ pub(crate) fn defer(action: impl FnOnce() + 'static) {
 
 /// Receives from a queue that the worker's tasks fill. The receiver is woken only at the end of the
 /// iteration, so it finds all items of that iteration.
-pub(crate) async fn recv_after_turn<T>(queue: &mut mpsc::Receiver<T>) -> Option<T> {
-    struct AfterTurn(Waker);
+pub(crate) async fn recv_after_iteration<T>(queue: &mut mpsc::Receiver<T>) -> Option<T> {
+    struct AfterIteration(Waker);
 
-    impl Wake for AfterTurn {
+    impl Wake for AfterIteration {
         fn wake(self: Arc<Self>) {
             defer(move || self.0.wake_by_ref());
         }
@@ -138,7 +137,7 @@ pub(crate) async fn recv_after_turn<T>(queue: &mut mpsc::Receiver<T>) -> Option<
 
     poll_fn(|context| {
         queue.poll_recv(&mut Context::from_waker(
-            &Arc::new(AfterTurn(context.waker().clone())).into(),
+            &Arc::new(AfterIteration(context.waker().clone())).into(),
         ))
     })
     .await
@@ -159,18 +158,18 @@ impl Wake for Ready {
 }
 
 /// One worker iteration on this thread. Dropping it runs the deferred actions.
-struct Turn {
+struct Iteration {
     begun: Instant,
 }
 
-impl Turn {
+impl Iteration {
     fn begin() -> Self {
         DEFERRED.set(Some(Vec::new()));
         Self { begun: Instant::now() }
     }
 }
 
-impl Drop for Turn {
+impl Drop for Iteration {
     fn drop(&mut self) {
         DEFERRED.take().into_iter().flatten().for_each(|action| action());
     }
@@ -181,21 +180,23 @@ async fn run(mut arriving: mpsc::UnboundedReceiver<Task>) {
     let ready = Arc::new(Ready::default());
     let waker = Waker::from(ready.clone());
     poll_fn(|worker| {
-        let turn = Turn::begin();
+        let iteration = Iteration::begin();
         let mut context = Context::from_waker(&waker);
         drop(ready.worker.take());
-        for _ in 0..TURN_PASSES_MAX {
+        for _ in 0..ITERATION_PASSES_MAX {
             ready.is_set.store(false, Ordering::SeqCst);
             while let Poll::Ready(Some(task)) = arriving.poll_recv(&mut context) {
                 tasks.push(task);
             }
             while tasks.poll_next_unpin(&mut context) == Poll::Ready(Some(())) {}
-            if !ready.is_set.load(Ordering::SeqCst) || turn.begun.elapsed() > TURN_TIME_MAX {
+            if !ready.is_set.load(Ordering::SeqCst)
+                || iteration.begun.elapsed() > ITERATION_TIME_MAX
+            {
                 break;
             }
         }
 
-        drop(turn);
+        drop(iteration);
         ready.worker.register(worker.waker());
         if ready.is_set.load(Ordering::SeqCst) {
             ready.worker.wake();
@@ -226,7 +227,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_deferred_follows_all_tasks_of_the_turn() {
+    async fn what_is_deferred_follows_all_tasks_of_the_iteration() {
         let worker = Worker::start(Duration::ZERO);
         let (tell, mut told) = mpsc::channel(8);
         for _ in 0..2 {
@@ -238,7 +239,7 @@ mod tests {
             });
         }
         for expected in ["child", "child", "end", "end"] {
-            assert_eq!(recv_after_turn(&mut told).await, Some(expected));
+            assert_eq!(recv_after_iteration(&mut told).await, Some(expected));
         }
     }
 
@@ -252,6 +253,6 @@ mod tests {
             Poll::Pending
         }));
         worker.spawn(async { defer(|| tell.send(()).unwrap()) });
-        told.await.expect("the turn ends");
+        told.await.expect("the iteration ends");
     }
 }

@@ -82,7 +82,7 @@ pub(crate) fn log_queue(log: Log, exec: Arc<dyn Exec>) -> (LogQueue, LogWriter, 
         fsyncs,
         preallocation,
         spare_wanted,
-        turns: Arc::default(),
+        cycles: Arc::default(),
     };
     writer.ask_for_spare();
     (queue_end, writer, preallocator)

@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Duration, Instant};
 
 use crate::base::type_config::TypeConfig;
-use crate::base::worker::recv_after_turn;
+use crate::base::worker::recv_after_iteration;
 use crate::log::disk_speed::Fsyncs;
 
 /// An fsync slower than this is logged, because to the other nodes a stalled disk looks like a
@@ -47,7 +47,7 @@ pub(crate) enum Completion {
 }
 
 /// A batch that has been written and is waiting for its fsync.
-struct Turn {
+struct Cycle {
     batch: Vec<Request>,
     written: Result<(), Fault>,
     since: Instant,
@@ -84,20 +84,20 @@ pub struct LogWriter {
     pub(super) preallocation: Preallocation,
     /// Wakes the `Preallocator`.
     pub(super) spare_wanted: mpsc::Sender<()>,
-    pub(super) turns: Arc<CallAges>,
+    pub(super) cycles: Arc<CallAges>,
 }
 
 impl LogWriter {
-    /// Registers each write-and-fsync cycle in `turns` while it runs, for hang detection.
-    pub(crate) fn watched_by(self, turns: Arc<CallAges>) -> Self {
-        Self { turns, ..self }
+    /// Registers each write-and-fsync cycle in `cycles` while it runs, for hang detection.
+    pub(crate) fn watched_by(self, cycles: Arc<CallAges>) -> Self {
+        Self { cycles, ..self }
     }
 
     /// Writes until all groups have dropped the queue. Blocks, so it needs an OS thread.
     pub fn run(mut self) {
-        while let Some(first) = block_on(recv_after_turn(&mut self.queue)) {
-            let turn = self.write(first);
-            self.finish(turn);
+        while let Some(first) = block_on(recv_after_iteration(&mut self.queue)) {
+            let cycle = self.write(first);
+            self.finish(cycle);
         }
     }
 
@@ -113,17 +113,17 @@ impl LogWriter {
         mut self,
         mut fsync: impl FnMut() -> F + Send,
     ) {
-        while let Some(first) = recv_after_turn(&mut self.queue).await {
-            let turn = self.write(first);
+        while let Some(first) = recv_after_iteration(&mut self.queue).await {
+            let cycle = self.write(first);
             fsync().await;
-            self.finish(turn);
+            self.finish(cycle);
         }
     }
 
     /// The first half of a write-and-fsync cycle: writes the pending requests, as many as fit into
     /// one log frame, in one write.
-    fn write(&mut self, first: Request) -> Turn {
-        let under_way = self.turns.begin();
+    fn write(&mut self, first: Request) -> Cycle {
+        let under_way = self.cycles.begin();
         let mut bytes = first.size_bytes();
         let mut batch = vec![first];
         while bytes < limits::FRAME_BYTES_MAX {
@@ -141,13 +141,13 @@ impl LogWriter {
             Some(fault) => Err(fault),
             None => self.log.write(&records),
         };
-        Turn { batch, written, since: Instant::now(), under_way }
+        Cycle { batch, written, since: Instant::now(), under_way }
     }
 
     /// The second half of a write-and-fsync cycle: performs the fsync, then fires the completions
     /// in order.
-    fn finish(&mut self, turn: Turn) {
-        let Turn { batch, written, since, under_way } = turn;
+    fn finish(&mut self, cycle: Cycle) {
+        let Cycle { batch, written, since, under_way } = cycle;
         let durable = batch.last().map_or(0, |request| request.ticket);
         let result = written.and_then(|()| self.sync(since));
         drop(under_way);
@@ -186,13 +186,13 @@ impl LogWriter {
 
     /// If this poisons the log, the next write reports it.
     fn shrink(&mut self) -> Result<(), Fault> {
-        let _under_way = self.turns.begin();
+        let _under_way = self.cycles.begin();
         self.log.shrink()
     }
 
     /// If this poisons the log, the next write reports it.
     fn relocate(&mut self) -> Result<(), Fault> {
-        let _under_way = self.turns.begin();
+        let _under_way = self.cycles.begin();
         self.log.relocate(|fault| {
             tracing::error!(
                 %fault,

@@ -92,7 +92,7 @@ impl Groups {
         let to = head.from_node;
         self.worker().spawn(async move { groups.feed(&head, messages, answers, end).await });
         let payloads = stream::unfold(answered, |mut answered| async move {
-            let mut answers = vec![worker::recv_after_turn(&mut answered).await?];
+            let mut answers = vec![worker::recv_after_iteration(&mut answered).await?];
             answers.extend((1..limits::LINK_ANSWERS_MAX).map_while(|_| answered.try_recv().ok()));
             Some((batched::encode_answers(&answers), answered))
         });

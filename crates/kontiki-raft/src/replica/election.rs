@@ -70,7 +70,7 @@ impl Elections {
 
     /// Returns this replica's position, from 0, in the order in which followers campaign to replace
     /// the leader. The order differs between groups.
-    pub(crate) fn turn(&self) -> u32 {
+    pub(crate) fn rank(&self) -> u32 {
         let watched = self.shared.raft.metrics();
         let now = watched.borrow_watched();
         let others: Vec<u64> = now

@@ -57,7 +57,7 @@ pub struct MembershipSeen {
 
 /// The group's state at the start of a membership or descriptor change. All earlier changes have
 /// been applied, and no other change is in flight.
-struct Turn {
+struct Baseline {
     /// The change must be proposed as this leader. In any other term, another leader may have
     /// changed the group in between.
     leader: LeaderId,
@@ -169,10 +169,10 @@ impl MembershipChanges {
         if *self.shared.reader.descriptor() == descriptor {
             return Ok(());
         }
-        let change = move |shared: Arc<Shared>, turn: Turn| async move {
-            check_not_too_late(&shared.reader.descriptor(), &descriptor, &turn.membership)?;
+        let change = move |shared: Arc<Shared>, baseline: Baseline| async move {
+            check_not_too_late(&shared.reader.descriptor(), &descriptor, &baseline.membership)?;
             match shared
-                .propose_as(Some(turn.leader), Command::SetDescriptor { descriptor })
+                .propose_as(Some(baseline.leader), Command::SetDescriptor { descriptor })
                 .await?
             {
                 Reply::Descriptor(_) => Ok(()),
@@ -190,7 +190,7 @@ impl MembershipChanges {
         seen: MembershipSeen,
     ) -> Result<(), CallError> {
         let partition = self.shared.partition;
-        let change = move |shared: Arc<Shared>, turn: Turn| async move {
+        let change = move |shared: Arc<Shared>, baseline: Baseline| async move {
             if shared.reader.descriptor().epoch.conf != seen.conf {
                 return Err(CallError::unavailable(format!(
                     "the replicas of {partition} have changed meanwhile; look again"
@@ -199,7 +199,7 @@ impl MembershipChanges {
             shared.quiescence.ensure_active().await;
             let guards = [
                 Precondition::LastMembershipLogId { last_membership_log_id: seen.membership },
-                Precondition::CommittedLeaderId { committed_leader_id: turn.leader },
+                Precondition::CommittedLeaderId { committed_leader_id: baseline.leader },
             ];
             match shared.raft.change_membership_if(changes, retain, guards).await {
                 Ok(_) => Ok(()),
@@ -216,7 +216,7 @@ impl MembershipChanges {
     /// callers' timeout to apply its pending entries.
     async fn in_turn<F>(
         &self,
-        change: impl FnOnce(Arc<Shared>, Turn) -> F + Send + 'static,
+        change: impl FnOnce(Arc<Shared>, Baseline) -> F + Send + 'static,
     ) -> Result<(), CallError>
     where
         F: Future<Output = Result<(), CallError>> + Send + 'static,
@@ -227,8 +227,8 @@ impl MembershipChanges {
         let shared = self.shared.clone();
         let changing = tokio::spawn(async move {
             let _lock = lock;
-            let turn = apply_log(&shared).await?;
-            change(shared, turn).await
+            let baseline = apply_log(&shared).await?;
+            change(shared, baseline).await
         });
         match timeout(STEP_TIMEOUT, changing).await {
             Ok(outcome) => outcome
@@ -240,7 +240,7 @@ impl MembershipChanges {
 
 /// Waits until the entries that are now in the log have been applied, including changes that a
 /// former leader has left behind.
-async fn apply_log(shared: &Shared) -> Result<Turn, CallError> {
+async fn apply_log(shared: &Shared) -> Result<Baseline, CallError> {
     let state = shared.raft.with_raft_state(|state| {
         let leader = state.server_state.is_leader().then(|| state.vote_ref().leader_id);
         (
@@ -257,7 +257,7 @@ async fn apply_log(shared: &Shared) -> Result<Turn, CallError> {
         biased;
         is_applied = async { applied.wait_for(|next| *next >= last_next).await.is_ok() } => {
             if is_applied {
-                Ok(Turn { leader, membership })
+                Ok(Baseline { leader, membership })
             } else {
                 Err(shared.stopped(&"it was shut down"))
             }

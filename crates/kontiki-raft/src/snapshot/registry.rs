@@ -113,11 +113,11 @@ impl Pin {
 /// is unfinished.
 #[derive(Default)]
 pub(crate) struct Outgoing {
-    held: Mutex<Option<Held>>,
+    held: Mutex<Option<Registration>>,
     views: AtomicU64,
 }
 
-struct Held {
+struct Registration {
     pin: Arc<Pin>,
     used: Instant,
     unfinished: HashSet<u64>,
@@ -151,7 +151,7 @@ impl Outgoing {
     /// indefinitely, and a retained view blocks log trimming.
     pub(crate) fn begin(&self, pin: &Arc<Pin>, target: ReplicaId) {
         let mut held = self.held.lock();
-        let held = held.get_or_insert_with(|| Held {
+        let held = held.get_or_insert_with(|| Registration {
             pin: pin.clone(),
             used: Instant::now(),
             unfinished: HashSet::new(),

@@ -78,7 +78,7 @@ async fn campaign(group: &Group, leader: u64, vote: Vote) {
         let no_lease = TransferRequest::new(vote, leader, None);
 
         // Stagger the campaigns, or the replicas would compete with each other.
-        let is_next = tried >= group.elections().turn();
+        let is_next = tried >= group.elections().rank();
         let raft = group.raft();
         let told = async move {
             let _ = raft.handle_transfer_leader(no_lease).await?;

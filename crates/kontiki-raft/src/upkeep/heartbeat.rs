@@ -263,9 +263,9 @@ fn wake_if_needed(group: &Group, options: &RaftOptions, in_time: bool) {
     // Wait at least as long as openraft would. Stagger the followers, or they would campaign
     // against each other.
     let silence_max = options.lease() + Duration::from_millis(options.election_min_ms);
-    let turn = Duration::from_millis(options.election_min_ms) * group.elections().turn();
+    let delay = Duration::from_millis(options.election_min_ms) * group.elections().rank();
     let silence = group.quiescence().silence().unwrap_or(Duration::MAX);
-    let is_silent = silence.checked_sub(silence_max).is_some_and(|beyond| beyond >= turn);
+    let is_silent = silence.checked_sub(silence_max).is_some_and(|beyond| beyond >= delay);
     if group.quiescence().leads() || (is_silent && in_time) {
         group.quiescence().wake();
     }
@@ -291,10 +291,10 @@ fn give_way(group: &Group, options: &RaftOptions, is_confirmed: bool) {
     };
     // Add one lease duration, because the leader had already been without a majority for that long
     // when `alone_for` began counting.
-    let turn = group.quiescence().alone_for(is_alone).map(|alone| {
+    let tick = group.quiescence().alone_for(is_alone).map(|alone| {
         (alone + options.lease()).as_millis() / (2 * options.lease()).as_millis().max(1)
     });
-    let sends = turn.is_none_or(|turn| turn % 2 == 0);
+    let sends = tick.is_none_or(|tick| tick % 2 == 0);
     let switches = group.raft().runtime_config();
     // Setting openraft's heartbeat flag wakes the Raft core even if the value is unchanged, so set
     // it only when it differs.

@@ -16,7 +16,7 @@ type Hasher = BuildHasherDefault<DefaultHasher>;
 
 /// The parts of a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
+enum RowPart {
     Top,
     Nested,
     Optional,
@@ -31,8 +31,8 @@ enum Place {
     State,
 }
 
-const PLACES: [Place; 12] = {
-    use Place::{
+const PLACES: [RowPart; 12] = {
+    use RowPart::{
         Adjacent, External, Flattened, Internal, List, Map, Nested, Optional, Set, State, Top,
         Untagged,
     };
@@ -122,33 +122,33 @@ macro_rules! release {
 
             impl Row {
                 /// `number` is new to the row.
-                pub(super) fn edit(&mut self, place: Place, edit: Edit, number: u64) {
+                pub(super) fn edit(&mut self, place: RowPart, edit: Edit, number: u64) {
                     let fresh = numbered(Part::default(), number);
                     let first_key = self.map.keys().min().copied().unwrap_or_default();
                     match (place, edit) {
-                        (Place::Top, _) => self.n = number,
-                        (Place::Nested, _) => self.nested.n = number,
-                        (Place::Optional, Edit::Remove) => self.optional = None,
-                        (Place::Optional, _) => self.optional.get_or_insert_default().n = number,
-                        (Place::Map, Edit::Change) => self.map.entry(first_key).or_default().n = number,
-                        (Place::Map, Edit::Add) => self.map.extend([(number, fresh)]),
-                        (Place::Map, Edit::Remove) => self.map.retain(|key, _| *key != first_key),
-                        (Place::List, Edit::Change) => self.list.iter_mut().take(1).for_each(|part| part.n = number),
-                        (Place::List, Edit::Add) => self.list.insert(0, fresh),
-                        (Place::List, Edit::Remove) => self.list.truncate(self.list.len().saturating_sub(1)),
-                        (Place::Set, Edit::Change) => self.set.extend([Untagged::Phone { phone: number }]),
-                        (Place::Set, Edit::Add) => self.set.extend([Untagged::A(fresh), Untagged::Mail { mail: number }]),
-                        (Place::Set, Edit::Remove) => self.set.retain(|element| !matches!(element, Untagged::Mail { .. })),
-                        (Place::Flattened, _) => self.flat.part.n = number,
-                        (Place::External, _) => edit_enum!(External, self.external, edit, number),
-                        (Place::Internal, _) => edit_enum!(Internal, self.internal, edit, number),
-                        (Place::Adjacent, _) => edit_enum!(Adjacent, self.adjacent, edit, number),
-                        (Place::Untagged, _) => {
+                        (RowPart::Top, _) => self.n = number,
+                        (RowPart::Nested, _) => self.nested.n = number,
+                        (RowPart::Optional, Edit::Remove) => self.optional = None,
+                        (RowPart::Optional, _) => self.optional.get_or_insert_default().n = number,
+                        (RowPart::Map, Edit::Change) => self.map.entry(first_key).or_default().n = number,
+                        (RowPart::Map, Edit::Add) => self.map.extend([(number, fresh)]),
+                        (RowPart::Map, Edit::Remove) => self.map.retain(|key, _| *key != first_key),
+                        (RowPart::List, Edit::Change) => self.list.iter_mut().take(1).for_each(|part| part.n = number),
+                        (RowPart::List, Edit::Add) => self.list.insert(0, fresh),
+                        (RowPart::List, Edit::Remove) => self.list.truncate(self.list.len().saturating_sub(1)),
+                        (RowPart::Set, Edit::Change) => self.set.extend([Untagged::Phone { phone: number }]),
+                        (RowPart::Set, Edit::Add) => self.set.extend([Untagged::A(fresh), Untagged::Mail { mail: number }]),
+                        (RowPart::Set, Edit::Remove) => self.set.retain(|element| !matches!(element, Untagged::Mail { .. })),
+                        (RowPart::Flattened, _) => self.flat.part.n = number,
+                        (RowPart::External, _) => edit_enum!(External, self.external, edit, number),
+                        (RowPart::Internal, _) => edit_enum!(Internal, self.internal, edit, number),
+                        (RowPart::Adjacent, _) => edit_enum!(Adjacent, self.adjacent, edit, number),
+                        (RowPart::Untagged, _) => {
                             if let Untagged::A(part) = &mut self.untagged {
                                 part.n = number;
                             }
                         }
-                        (Place::State, _) => self.state = State::Open,
+                        (RowPart::State, _) => self.state = State::Open,
                     }
                 }
             }
@@ -163,7 +163,7 @@ const FIRST: &str = r#"{"n":0,"nested":{"n":0},"optional":{"n":0},"map":{"0":{"n
     "external":{"A":{"n":0}},"internal":{"t":"A","n":0},"adjacent":{"t":"A","c":{"n":0}},"untagged":{"n":0},"state":"Open"}"#;
 
 /// Writes something that only the newer release knows.
-fn use_new_feature(row: &mut new::Row, place: Place, number: u64) {
+fn use_new_feature(row: &mut new::Row, place: RowPart, number: u64) {
     let mark = |part: &mut new::Part| part.extra = Some(number);
     let mark_untagged = |value: &mut new::Untagged| {
         if let new::Untagged::A(part) = value {
@@ -174,35 +174,35 @@ fn use_new_feature(row: &mut new::Row, place: Place, number: u64) {
     let (new::Internal::A(internal) | new::Internal::B(internal)) = &mut row.internal;
     let (new::Adjacent::A(adjacent) | new::Adjacent::B(adjacent)) = &mut row.adjacent;
     match place {
-        Place::Top => row.extra = Some(number),
-        Place::Nested => mark(&mut row.nested),
-        Place::Optional => row.optional.iter_mut().for_each(mark),
-        Place::Map => row.map.values_mut().for_each(mark),
-        Place::List => row.list.iter_mut().for_each(mark),
-        Place::Set => {
+        RowPart::Top => row.extra = Some(number),
+        RowPart::Nested => mark(&mut row.nested),
+        RowPart::Optional => row.optional.iter_mut().for_each(mark),
+        RowPart::Map => row.map.values_mut().for_each(mark),
+        RowPart::List => row.list.iter_mut().for_each(mark),
+        RowPart::Set => {
             let mut elements: Vec<_> = row.set.drain().collect();
             elements.iter_mut().for_each(mark_untagged);
             row.set.extend(elements);
         }
-        Place::Flattened => mark(&mut row.flat.part),
-        Place::External => mark(external),
-        Place::Internal => mark(internal),
-        Place::Adjacent => mark(adjacent),
-        Place::Untagged => mark_untagged(&mut row.untagged),
-        Place::State => row.state = new::State::Frozen,
+        RowPart::Flattened => mark(&mut row.flat.part),
+        RowPart::External => mark(external),
+        RowPart::Internal => mark(internal),
+        RowPart::Adjacent => mark(adjacent),
+        RowPart::Untagged => mark_untagged(&mut row.untagged),
+        RowPart::State => row.state = new::State::Frozen,
     }
 }
 
 /// Returns the field in which an edit may be refused, if the newer release has used it.
-fn may_be_refused(place: Place, edit: Edit) -> Option<&'static str> {
+fn may_be_refused(place: RowPart, edit: Edit) -> Option<&'static str> {
     match (place, edit) {
-        (Place::List, Edit::Change) => Some(".list"),
-        (Place::Set, Edit::Remove) => Some(".set"),
-        (Place::Flattened, _) => Some(".flat"),
-        (Place::External, Edit::Add | Edit::Remove) => Some(".external"),
-        (Place::Adjacent, Edit::Add | Edit::Remove) => Some(".adjacent"),
-        (Place::Internal, _) => Some(".internal"),
-        (Place::Untagged, _) => Some(".untagged"),
+        (RowPart::List, Edit::Change) => Some(".list"),
+        (RowPart::Set, Edit::Remove) => Some(".set"),
+        (RowPart::Flattened, _) => Some(".flat"),
+        (RowPart::External, Edit::Add | Edit::Remove) => Some(".external"),
+        (RowPart::Adjacent, Edit::Add | Edit::Remove) => Some(".adjacent"),
+        (RowPart::Internal, _) => Some(".internal"),
+        (RowPart::Untagged, _) => Some(".untagged"),
         _ => None,
     }
 }

@@ -34,7 +34,7 @@ use tokio::time::sleep;
 
 pub(crate) use self::by_hand::{change_settings, reshape};
 use crate::cluster::system::system_write;
-use crate::state::system_partition::Held;
+use crate::state::system_partition::SystemState;
 use crate::state::this_node::ThisNode;
 
 /// The timeout of one step of a split or merge. The right partition of a merge is paused for at
@@ -58,7 +58,10 @@ impl<'a> Repartitioner<'a> {
 
     /// Waits for any split or merge in progress, and checks that the map still contains the
     /// descriptors in `seen`.
-    async fn turn(&self, seen: &[&Descriptor]) -> Result<(MutexGuard<'a, ()>, Held), CallError> {
+    async fn turn(
+        &self,
+        seen: &[&Descriptor],
+    ) -> Result<(MutexGuard<'a, ()>, SystemState), CallError> {
         let turn = self.this.repartitioning.begin_reshape().await;
         let held = self.this.system.read(self.system).await?;
         match seen.iter().find(|seen| held.map.get(seen.id) != Some(seen)) {
@@ -362,7 +365,7 @@ impl<'a> Repartitioner<'a> {
 /// Returns the operations that record the reason for a split at `at`, and that remove the obsolete
 /// reasons left by merges and failed splits. A manual split has a separate record, which also
 /// protects its split key from automatic merges.
-fn reason_records(held: &Held, at: &Bytes, reason: BoundaryReason) -> Vec<Op<Bytes>> {
+fn reason_records(held: &SystemState, at: &Bytes, reason: BoundaryReason) -> Vec<Op<Bytes>> {
     let is_stale = |key: &&Bytes| {
         *key != at && held.map.lookup(key).is_some_and(|around| around.range.start != **key)
     };

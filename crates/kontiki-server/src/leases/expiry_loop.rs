@@ -129,7 +129,7 @@ fn slack(group: &Group) -> Duration {
     if !group.reader().has_ends() {
         return DORMANT_TICK_EVERY;
     }
-    let Some(now_ms) = group.turn_led_time() else { return Duration::ZERO };
+    let Some(now_ms) = group.tick_lease_clock() else { return Duration::ZERO };
     let expiry = group.reader().ends();
     let table = expiry.lock();
     if has_expired_at(&table, now_ms + RECORD_EVERY_MS) || table.guests().next().is_some() {
@@ -171,7 +171,7 @@ fn due_jobs(
     (is_new, checks_remote): (bool, bool),
     counts: &mut BTreeMap<PartitionId, usize>,
 ) -> BTreeMap<Job, Vec<LeaseRef>> {
-    let now_ms = group.turn_led_time().filter(|_| group.reader().seal().is_none());
+    let now_ms = group.tick_lease_clock().filter(|_| group.reader().seal().is_none());
     let mut due = BTreeMap::<_, Vec<_>>::new();
     owners.metrics.leases.stood.inc_by(group.take_time_stood().as_secs_f64());
     let has_stood_still = group.has_stood_still();

@@ -147,7 +147,7 @@ fn fitting(table: &Table, leases: impl Iterator<Item = LeaseId>) -> (Vec<LeaseId
 /// Removes all leases and keys that have expired.
 pub(super) async fn expire(metrics: &Metrics, group: &Group) -> Result<(), CallError> {
     let mut deleter = Deleter::default();
-    while let Some(now_ms) = group.turn_led_time() {
+    while let Some(now_ms) = group.tick_lease_clock() {
         let (leases, keys, earliest, is_full) = {
             let expiry = group.reader().ends();
             let table = expiry.lock();
@@ -190,7 +190,7 @@ pub(super) async fn expire(metrics: &Metrics, group: &Group) -> Result<(), CallE
 
 /// Loads into memory the keys whose TTL expires soon.
 pub(super) async fn preload(disk: &Disk, group: &Group) -> Result<(), CallError> {
-    let Some(now_ms) = group.turn_led_time() else { return Ok(()) };
+    let Some(now_ms) = group.tick_lease_clock() else { return Ok(()) };
     group.reader().ends().lock().keep_soon(now_ms + PRELOAD_AHEAD_MS);
     sleep(APPLIED_WITHIN).await;
 
@@ -210,7 +210,7 @@ pub(super) async fn preload(disk: &Disk, group: &Group) -> Result<(), CallError>
 
 /// Records the lease clock of a partition that takes no more writes, and removes what has expired.
 pub(super) async fn finish(metrics: &Metrics, group: &Group) -> Result<(), CallError> {
-    let Some(now_ms) = group.turn_led_time() else { return Ok(()) };
+    let Some(now_ms) = group.tick_lease_clock() else { return Ok(()) };
     let expiry = group.reader().ends();
     let recorded_ms = expiry.lock().led_ms();
     if expiry.lock().has_deadlines() && now_ms > recorded_ms {

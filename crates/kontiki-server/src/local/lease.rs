@@ -96,7 +96,7 @@ impl Local {
         let group = self.newest(route, wait).await?;
         let local = self.clone();
         let leader = group.reader().clone();
-        let now_ms = group.turn_led_time();
+        let now_ms = group.tick_lease_clock();
         let page = self
             .this
             .disk
@@ -166,7 +166,7 @@ impl Local {
             .clock;
         let group = self.group(route).await?;
         let reader = group.reader().clone();
-        let lease_clock_ms = group.turn_led_time().unwrap_or_default();
+        let lease_clock_ms = group.tick_lease_clock().unwrap_or_default();
         self.with_successors(
             &group,
             route,
@@ -194,7 +194,7 @@ impl Local {
             group.read(&ReadLevel::Snapshot(at), &read, wait).await,
         )?;
         let reader = group.reader().clone();
-        let lease_clock_ms = group.turn_led_time().unwrap_or_default();
+        let lease_clock_ms = group.tick_lease_clock().unwrap_or_default();
         let page = self
             .this
             .replicas

@@ -26,7 +26,7 @@ use crate::cluster::reshape::reshape;
 use crate::cluster::system::system_write;
 use crate::state::paused::InlineShare;
 use crate::state::status;
-use crate::state::system_partition::Held;
+use crate::state::system_partition::SystemState;
 use crate::txn::resolver;
 
 type Work<'a> = BoxFuture<'a, Result<Response, CallError>>;
@@ -240,7 +240,7 @@ impl Local {
         &self,
         method: &'static str,
         need: Need<'static>,
-    ) -> Result<Held, CallError> {
+    ) -> Result<SystemState, CallError> {
         let system = system_write::newest(&self.this).await?;
         self.authorize(method, need)?;
         Ok(self.this.system.read(&system).await?)

@@ -158,7 +158,7 @@ impl HttpBody for Relayed {
 
 /// Wraps a response so that it holds a permit until it ends.
 pub(super) fn holding(answer: Response<Body>, place: OwnedSemaphorePermit) -> Response<Body> {
-    answer.map(|body| Body::new(Held { body, _place: place }))
+    answer.map(|body| Body::new(PermitBody { body, _place: place }))
 }
 
 /// Returns the node that a call's metadata names as the recipient, if any.
@@ -211,12 +211,12 @@ where
 }
 
 /// A response body that releases its permit when it ends.
-struct Held {
+struct PermitBody {
     body: Body,
     _place: OwnedSemaphorePermit,
 }
 
-impl HttpBody for Held {
+impl HttpBody for PermitBody {
     type Data = <Body as HttpBody>::Data;
     type Error = <Body as HttpBody>::Error;
 

@@ -58,7 +58,7 @@ pub(crate) struct QueuedCommit {
 }
 
 /// A place in the queue, which lasts until it is dropped.
-pub(crate) struct Place {
+pub(crate) struct QueuePosition {
     index: Arc<Mutex<Index>>,
     number: u64,
     commit: Arc<QueuedCommit>,
@@ -66,7 +66,7 @@ pub(crate) struct Place {
 
 /// The result of entering the queue.
 pub(crate) enum Entered {
-    New(Place),
+    New(QueuePosition),
     /// The request is a retry, and this is the phase of its coordinator.
     Retry(watch::Receiver<Phase>),
 }
@@ -119,11 +119,11 @@ impl CommitQueue {
         let commit = Arc::new(commit);
         index.by_id.insert(commit.id, commit.clone());
         index.by_key.extend(commit.keys.iter().map(|key| ((key.clone(), number), commit.clone())));
-        Entered::New(Place { index: self.0.clone(), number, commit })
+        Entered::New(QueuePosition { index: self.0.clone(), number, commit })
     }
 }
 
-impl Place {
+impl QueuePosition {
     fn awaited_until(&self) -> Instant {
         *self.commit.awaited_until.lock()
     }
@@ -158,7 +158,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for QueuePosition {
     fn drop(&mut self) {
         let mut index = self.index.lock();
         for key in &self.commit.keys {

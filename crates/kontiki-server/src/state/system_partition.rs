@@ -38,7 +38,7 @@ pub(crate) struct ClusterRecord {
 
 /// The parts of the system partition that the node needs, as of one moment.
 #[derive(Clone)]
-pub(crate) struct Held {
+pub(crate) struct SystemState {
     /// The map.
     pub map: Arc<PartitionMap>,
     /// The cluster's replication factor as it was configured, or 0 if there is no cluster yet.
@@ -64,7 +64,7 @@ pub(crate) struct SystemPartition {
     /// Notified when the replica, or a partition's descriptor, has changed.
     changes: watch::Receiver<u64>,
     /// The content when it was last read, and its version.
-    held: Mutex<Option<(Version, Held)>>,
+    held: Mutex<Option<(Version, SystemState)>>,
 }
 
 impl SystemPartition {
@@ -79,7 +79,7 @@ impl SystemPartition {
 
     /// Returns the content of the system partition from this node's replica. It is read again only
     /// if something was written since, and newer access rules are then adopted.
-    pub(crate) async fn read(&self, system: &Group) -> Result<Held, Fault> {
+    pub(crate) async fn read(&self, system: &Group) -> Result<SystemState, Fault> {
         let at = system.reader().clock();
         if let Some((_, held)) = self.held.lock().as_ref().filter(|(version, _)| *version == at) {
             return Ok(held.clone());
@@ -88,7 +88,7 @@ impl SystemPartition {
         let access = self.access.clone();
         // The result may include concurrent writes, in which case the next call reads again.
         let read = move || {
-            let held = Held::read(&reader)?;
+            let held = SystemState::read(&reader)?;
             if !held.map.partitions.is_empty()
                 && let Some(policy) = read_policy(&reader, access.version())?
             {
@@ -104,7 +104,7 @@ impl SystemPartition {
     /// Returns the content of the system partition as this node last read it. Returns `None` if
     /// this node has no replica of that partition any more, because the replication factors may
     /// have changed since.
-    pub(super) fn last_read(&self) -> Option<Held> {
+    pub(super) fn last_read(&self) -> Option<SystemState> {
         self.replicas.get(PartitionId::SYSTEM)?;
         self.held.lock().as_ref().map(|(_, held)| held.clone())
     }
@@ -139,7 +139,7 @@ impl SystemPartition {
     }
 }
 
-impl Held {
+impl SystemState {
     /// Reads these parts from a replica of the system partition. Blocking.
     fn read(system: &MachineReader) -> Result<Self, Fault> {
         let map = Arc::new(system::read_map(system)?);

@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::steps::{LOCK_TIMEOUT, Steps};
-use crate::state::commit_queue::{CommitResult, Entered, Phase, Place, QueuedCommit};
+use crate::state::commit_queue::{CommitResult, Entered, Phase, QueuePosition, QueuedCommit};
 use crate::state::this_node::ThisNode;
 
 /// A coordinator counts as a write of at least this size, so that admission control also bounds the
@@ -119,7 +119,7 @@ fn retried_within(this: &ThisNode) -> Duration {
 
 struct Coordinator {
     this: ThisNode,
-    queued: Option<Place>,
+    queued: Option<QueuePosition>,
     /// Whether the commit has entered the queue because the network is slow.
     is_slow: bool,
     phase: watch::Sender<Phase>,

@@ -170,7 +170,8 @@ async fn a_stop_records_the_lease_clock() {
         .await
         .expect("written");
     let group = |node: &Node| node.groups().expect("it runs").get(PartitionId(2)).expect("open");
-    eventually("the lease clock has run", async || group(&node).turn_led_time() >= Some(300)).await;
+    eventually("the lease clock has run", async || group(&node).tick_lease_clock() >= Some(300))
+        .await;
     node.stop().await;
 
     let node = start_when_free(&options).await;

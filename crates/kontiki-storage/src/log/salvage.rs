@@ -46,12 +46,12 @@ pub struct SalvagedGroup {
     pub may_lack_end: bool,
     /// The last readable commit point.
     pub committed: Option<Bytes>,
-    entries: BTreeMap<u64, Place>,
+    entries: BTreeMap<u64, RecordPosition>,
 }
 
 /// The position of an entry's record.
 #[derive(Clone, Copy, Debug)]
-struct Place {
+struct RecordPosition {
     /// An index into `SalvagedLog::segments`.
     segment: usize,
     offset: u64,
@@ -214,7 +214,11 @@ impl SalvagedLog {
                 group.end_before(index.saturating_add(1));
                 group.entries.insert(
                     index,
-                    Place { segment: self.segments.len(), offset, payload_bytes: length as usize },
+                    RecordPosition {
+                        segment: self.segments.len(),
+                        offset,
+                        payload_bytes: length as usize,
+                    },
                 );
                 group.may_lack_end = false;
             }

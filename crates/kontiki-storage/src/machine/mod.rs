@@ -76,7 +76,7 @@ use crate::schema::{self, Key};
 use crate::sessions::Sessions;
 pub use access::Access;
 pub(crate) use access::Outcome;
-pub use apply::Held;
+pub use apply::PendingBatch;
 pub use digest::{describe_span, share_before};
 pub use export::{Chunk, Export, Rows};
 use header::AppliedRecord;

@@ -6,7 +6,7 @@ use crate::{Reject, RequestId, Version};
 /// A version or request id that a caller has kept from an earlier call and sends with a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Held {
+pub enum Remembered {
     /// The version at which the caller reads.
     Snapshot(Version),
     /// The version after which the caller requests changes. Zero requests all changes.
@@ -15,7 +15,7 @@ pub enum Held {
     Request(RequestId),
 }
 
-impl Held {
+impl Remembered {
     /// Rejects a version or session that is older than
     /// [`Namespace::named_at`](super::Namespace::named_at).
     pub fn check(self, named_at: Version) -> Result<(), Reject> {

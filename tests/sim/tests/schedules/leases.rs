@@ -58,7 +58,8 @@ fn a_restarted_leader_adopts_the_lease_clock_of_a_follower() {
         let leader = cluster.leader_of("k").await?;
         let group = replica(&cluster, leader, "k")?;
         assert!(
-            cluster.on(leader, move |_| async move { group.turn_led_time() }).await? > Some(4_500)
+            cluster.on(leader, move |_| async move { group.tick_lease_clock() }).await?
+                > Some(4_500)
         );
         Ok(())
     });

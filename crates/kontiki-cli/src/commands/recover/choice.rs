@@ -17,7 +17,7 @@ use kontiki::{NodeId, Version};
 
 /// A replica found in one of the surviving data directories.
 #[derive(Clone, Debug)]
-pub struct Held {
+pub struct SurvivingReplica {
     pub node: NodeId,
     /// The replica's state as found on disk, before any of its log is replayed.
     pub found: FoundReplica,
@@ -36,7 +36,7 @@ pub struct Held {
     pub is_damaged: bool,
 }
 
-impl Held {
+impl SurvivingReplica {
     /// Creates the record of a replica that has not been replayed yet.
     pub fn new(node: NodeId, found: FoundReplica) -> Self {
         Self {
@@ -110,7 +110,7 @@ pub struct Piece {
     pub partition: Option<Descriptor>,
     /// The replica that supplies the rows. It belongs to `partition`, or to a partition that held
     /// the range earlier.
-    pub source: Option<Held>,
+    pub source: Option<SurvivingReplica>,
     /// Whether the `source` replica is a replica of `partition`, and has applied all splits and
     /// merges known to be committed.
     is_current: bool,
@@ -169,19 +169,23 @@ impl Piece {
 
 /// Returns the replica with the most up-to-date log among the given replicas of one partition. On a
 /// tie, returns the first that is not damaged.
-pub fn newest_log<'a>(replicas: impl Iterator<Item = &'a Held>) -> Option<&'a Held> {
-    let rank = |held: &Held| (held.found.last, !held.is_damaged);
+pub fn newest_log<'a>(
+    replicas: impl Iterator<Item = &'a SurvivingReplica>,
+) -> Option<&'a SurvivingReplica> {
+    let rank = |held: &SurvivingReplica| (held.found.last, !held.is_damaged);
     replicas.reduce(|best, other| if rank(other) > rank(best) { other } else { best })
 }
 
 /// Returns, for each partition, the replica with the most up-to-date log.
-fn newest_of_each<'a>(replicas: impl Iterator<Item = &'a Held>) -> impl Iterator<Item = &'a Held> {
-    let mut by_partition = BTreeMap::<PartitionId, Vec<&Held>>::new();
+fn newest_of_each<'a>(
+    replicas: impl Iterator<Item = &'a SurvivingReplica>,
+) -> impl Iterator<Item = &'a SurvivingReplica> {
+    let mut by_partition = BTreeMap::<PartitionId, Vec<&SurvivingReplica>>::new();
     replicas.for_each(|held| by_partition.entry(held.now.id).or_default().push(held));
     by_partition.into_values().filter_map(|replicas| newest_log(replicas.into_iter()))
 }
 
-fn source_of<'a>(held: &'a [Held], key: &[u8]) -> Option<&'a Held> {
+fn source_of<'a>(held: &'a [SurvivingReplica], key: &[u8]) -> Option<&'a SurvivingReplica> {
     newest_of_each(held.iter().filter(|held| held.has_data() && held.now.range.contains(key)))
         .max_by_key(|held| held.rank())
 }
@@ -196,7 +200,7 @@ fn boundaries<'a>(descriptors: impl Iterator<Item = &'a Descriptor>) -> BTreeSet
 
 /// Returns the replicas whose whole log must be replayed: those that supply rows, and the most
 /// up-to-date replica of each partition, because its log may contain a split or merge.
-pub fn to_replay(held: &[Held]) -> impl Iterator<Item = &Held> {
+pub fn to_replay(held: &[SurvivingReplica]) -> impl Iterator<Item = &SurvivingReplica> {
     let sources = boundaries(held.iter().map(|held| &held.now))
         .into_iter()
         .filter_map(|key| source_of(held, &key));
@@ -207,7 +211,12 @@ pub fn to_replay(held: &[Held]) -> impl Iterator<Item = &Held> {
 /// Returns whether a merge, whose `Absorb` entry is in the log of `node`, was abandoned. That is
 /// the case if the right-hand partition resumed work after it had been frozen (sealed) for the
 /// merge.
-pub fn is_given_up(held: &[Held], node: NodeId, right: PartitionId, seal: Seal) -> bool {
+pub fn is_given_up(
+    held: &[SurvivingReplica],
+    node: NodeId,
+    right: PartitionId,
+    seal: Seal,
+) -> bool {
     let Some(sealed) =
         held.iter().find(|held| held.name() == (node, right) && held.seal == Some(seal))
     else {
@@ -231,7 +240,7 @@ pub fn is_given_up(held: &[Held], node: NodeId, right: PartitionId, seal: Seal) 
 
 /// Divides the whole key space into ranges, in key order, each with its partition and the replica
 /// that supplies its rows. `map` holds the descriptors from the system partition.
-pub fn pieces(held: &[Held], map: &[Descriptor]) -> Vec<Piece> {
+pub fn pieces(held: &[SurvivingReplica], map: &[Descriptor]) -> Vec<Piece> {
     let committed: Vec<&Descriptor> =
         held.iter().filter_map(|held| held.committed.as_ref()).chain(map).collect();
     let mut pieces: Vec<Piece> = Vec::new();
@@ -241,7 +250,7 @@ pub fn pieces(held: &[Held], map: &[Descriptor]) -> Vec<Piece> {
             (
                 piece.is_system(),
                 piece.partition.as_ref().map(|known| known.id),
-                piece.source.as_ref().map(Held::name),
+                piece.source.as_ref().map(SurvivingReplica::name),
             )
         };
         match pieces.last_mut() {
@@ -256,7 +265,7 @@ pub fn pieces(held: &[Held], map: &[Descriptor]) -> Vec<Piece> {
     pieces
 }
 
-fn piece_from(key: Bytes, held: &[Held], committed: &[&Descriptor]) -> Piece {
+fn piece_from(key: Bytes, held: &[SurvivingReplica], committed: &[&Descriptor]) -> Piece {
     let source = source_of(held, &key);
     let holders = committed.iter().copied().filter(|descriptor| descriptor.range.contains(&key));
     let is_source =
@@ -280,10 +289,10 @@ fn piece_from(key: Bytes, held: &[Held], committed: &[&Descriptor]) -> Piece {
     });
     // A damaged replica may have lost entries that it had acknowledged. That is reported only if it
     // supplies the rows.
-    let witnesses = held
+    let sources = held
         .iter()
         .filter(|held| !held.is_damaged || source.is_some_and(|source| source.node == held.node));
-    let seen = partition.map(|partition| seen(partition, witnesses)).unwrap_or_default();
+    let seen = partition.map(|partition| seen(partition, sources)).unwrap_or_default();
     Piece {
         keys: KeyRange::new(key, Bytes::new()),
         partition: partition.cloned(),
@@ -296,8 +305,11 @@ fn piece_from(key: Bytes, held: &[Held], committed: &[&Descriptor]) -> Piece {
 /// Returns the surviving replicas of a partition. If the partition was created by a split, a node
 /// that has not applied that split yet counts too, because it cannot have acknowledged any write to
 /// the new partition.
-fn seen<'a>(partition: &Descriptor, held: impl Iterator<Item = &'a Held>) -> BTreeSet<ReplicaId> {
-    let replica = |held: &Held| {
+fn seen<'a>(
+    partition: &Descriptor,
+    held: impl Iterator<Item = &'a SurvivingReplica>,
+) -> BTreeSet<ReplicaId> {
+    let replica = |held: &SurvivingReplica| {
         if held.now.id == partition.id && !held.is_stand_in() {
             return Some(held.found.replica);
         }

@@ -21,7 +21,7 @@ use kontiki::{Error, NodeId, Version};
 use kontiki_backup::shared::SavedRow;
 use kontiki_client::rpc::pinned::Revision;
 
-use super::choice::{self, Held, Piece};
+use super::choice::{self, Piece, SurvivingReplica};
 use super::source;
 use crate::failure::Failure;
 use crate::log::say;
@@ -44,7 +44,7 @@ pub struct Survey {
     /// The nodes that would not serve if they were started on these directories, with the reasons.
     pub refusals: BTreeMap<NodeId, String>,
     survivors: BTreeMap<NodeId, Survivor>,
-    held: Vec<Held>,
+    held: Vec<SurvivingReplica>,
     decisions: BTreeMap<TxnId, Decision>,
 }
 
@@ -118,7 +118,7 @@ impl Survey {
                     if is_committed {
                         self.decisions.extend(replayed.decisions());
                     }
-                    let mut held = Held::new(node, found);
+                    let mut held = SurvivingReplica::new(node, found);
                     note(&mut held, &replayed);
                     held.is_damaged |=
                         self.affected_on(node).iter().any(|keys| keys.overlaps(&held.now.range));
@@ -139,10 +139,10 @@ impl Survey {
     fn replay_chosen(&mut self) -> Result<(), Failure> {
         let mut done = BTreeSet::new();
         loop {
-            let mut next: Vec<&Held> =
+            let mut next: Vec<&SurvivingReplica> =
                 choice::to_replay(&self.held).filter(|held| !done.contains(&held.name())).collect();
             next.sort_by_key(|held| Reverse(&held.now.range.start));
-            let next: Vec<_> = next.into_iter().map(Held::name).collect();
+            let next: Vec<_> = next.into_iter().map(SurvivingReplica::name).collect();
             if next.is_empty() {
                 return Ok(());
             }
@@ -298,7 +298,7 @@ impl Survey {
     }
 }
 
-fn note(held: &mut Held, replayed: &Replayed) {
+fn note(held: &mut SurvivingReplica, replayed: &Replayed) {
     held.now = replayed.descriptor();
     held.applied_index = replayed.applied_index();
     held.seal = replayed.seal();

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
-use kontiki_types::namespace::Held;
+use kontiki_types::namespace::Remembered;
 use kontiki_types::read::{ReadData, Scan};
 use kontiki_types::watch::{Event, Filters, Frontier, Mark, Subscription};
 use kontiki_types::{
@@ -170,7 +170,7 @@ impl Watcher {
             }
         };
         let Some(after) =
-            after.filter(|after| Held::After(*after).check(self.client.named_at).is_err())
+            after.filter(|after| Remembered::After(*after).check(self.client.named_at).is_err())
         else {
             return Ok(());
         };

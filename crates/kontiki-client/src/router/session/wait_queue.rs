@@ -15,16 +15,16 @@ use tokio::time::Instant;
 pub(super) const RESERVED_FOR: Duration = Duration::from_millis(100);
 
 /// A caller's position in the order of arrival.
-pub(super) type Place = u64;
+pub(super) type Arrival = u64;
 
 #[derive(Debug, Default)]
 pub(super) struct WaitQueue {
-    last_place: Place,
-    waiting: BTreeMap<Place, Waker>,
+    last_place: Arrival,
+    waiting: BTreeMap<Arrival, Waker>,
     /// The callers that have a reservation, and when they were woken.
-    woken: BTreeMap<Place, Instant>,
+    woken: BTreeMap<Arrival, Instant>,
     /// The callers up to this place have been woken at least once.
-    woken_through: Place,
+    woken_through: Arrival,
 }
 
 impl WaitQueue {
@@ -33,14 +33,14 @@ impl WaitQueue {
         self.waiting.is_empty() && free > self.woken.len()
     }
 
-    pub(super) fn join(&mut self) -> Place {
+    pub(super) fn join(&mut self) -> Arrival {
         self.last_place += 1;
         self.last_place
     }
 
     /// Returns whether the caller may take one of the `free` units now. Otherwise it waits at its
     /// place.
-    pub(super) fn take_turn(&mut self, place: Place, free: usize, waker: &Waker) -> bool {
+    pub(super) fn take_turn(&mut self, place: Arrival, free: usize, waker: &Waker) -> bool {
         // A caller whose reservation has lapsed may use that of a later one. On a busy runtime, all
         // callers come late.
         self.woken.remove(&place);
@@ -59,7 +59,7 @@ impl WaitQueue {
         has_turn
     }
 
-    pub(super) fn leave(&mut self, place: Place) {
+    pub(super) fn leave(&mut self, place: Arrival) {
         self.waiting.remove(&place);
         self.woken.remove(&place);
     }

@@ -22,11 +22,11 @@ const RECORD_TIMEOUT: Duration = Duration::from_millis(200);
 impl Group {
     /// Advances the lease clock, and returns its value in ms if this replica is the leader. The
     /// node calls this ten times a second on every replica that has leases or keys with a TTL.
-    pub fn turn_led_time(&self) -> Option<u64> {
+    pub fn tick_lease_clock(&self) -> Option<u64> {
         self.inner.lease_time.tick()
     }
 
-    /// Lets the lease clock count a gap before the next [`Group::turn_led_time`], which it would
+    /// Lets the lease clock count a gap before the next [`Group::tick_lease_clock`], which it would
     /// otherwise take for a pause of the process. It replaces any gap that was announced before.
     pub fn expect_led_time_gap(&self, gap: Duration) {
         self.inner.lease_time.clock.expect_gap(gap);

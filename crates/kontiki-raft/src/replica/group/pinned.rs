@@ -77,7 +77,7 @@ impl Group {
         };
 
         let lease_clock_ms =
-            if let Query::Lease { .. } = query { self.turn_led_time() } else { None };
+            if let Query::Lease { .. } = query { self.tick_lease_clock() } else { None };
         let mut answer = match (is_in_memory || is_small)
             .then(|| reader.query_cached(&query, lease_clock_ms))
             .flatten()

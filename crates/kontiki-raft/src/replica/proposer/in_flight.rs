@@ -21,14 +21,14 @@ pub(super) struct InFlight {
 }
 
 /// One round's place in the window. Dropping it ends the round.
-pub(super) struct Place {
+pub(super) struct RoundSlot {
     in_flight: Arc<InFlight>,
     number: u64,
     _passing: OwnedRwLockReadGuard<()>,
 }
 
 /// A guard that pauses proposing. New proposals are queued while it exists.
-pub(crate) struct Held {
+pub(crate) struct Paused {
     _closed: OwnedRwLockWriteGuard<()>,
 }
 
@@ -42,24 +42,24 @@ impl InFlight {
     }
 
     /// Waits until another round may begin. Only one task may call this at a time.
-    pub(super) async fn place(self: Arc<Self>) -> Place {
+    pub(super) async fn place(self: Arc<Self>) -> RoundSlot {
         let passing = self.gate.clone().read_owned().await;
         loop {
             let begun = self.window().begin(Instant::now());
             match begun {
-                Some(number) => return Place { in_flight: self, number, _passing: passing },
+                Some(number) => return RoundSlot { in_flight: self, number, _passing: passing },
                 None => self.round_ended.notified().await,
             }
         }
     }
 
     /// Waits until all rounds have ended. No round begins until the returned guard is dropped.
-    pub(super) async fn hold(&self) -> Held {
-        Held { _closed: self.gate.clone().write_owned().await }
+    pub(super) async fn hold(&self) -> Paused {
+        Paused { _closed: self.gate.clone().write_owned().await }
     }
 }
 
-impl Place {
+impl RoundSlot {
     /// Records how long one of the round's entries took to commit, and then to apply.
     pub(super) fn note_applied(&self, commit: Duration, apply: Duration) {
         self.window().note_applied(commit, apply, self.in_flight.latency.round_trip());
@@ -70,7 +70,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for RoundSlot {
     fn drop(&mut self) {
         self.window().end(self.number);
         self.in_flight.round_ended.notify_one();

@@ -25,7 +25,7 @@ use crate::base::layout::{IDENTITY_FILE, storage};
 use crate::base::small_file;
 use crate::cluster::system::survey::Statuses;
 use crate::cluster::system::system_write;
-use crate::state::system_partition::Held;
+use crate::state::system_partition::SystemState;
 use crate::state::{Cause, MapCopy, OwnIdentity, Standing, SystemPartition};
 
 /// The pause before retrying to record a level in the data directory.
@@ -146,7 +146,7 @@ impl Raising {
         system: &Group,
         statuses: &Statuses,
     ) {
-        let Ok(Held { map, .. }) = cache.read(system).await else { return };
+        let Ok(SystemState { map, .. }) = cache.read(system).await else { return };
         let answers: Vec<_> =
             statuses.iter().filter_map(|(_, status)| status.as_ref().ok()).collect();
         let (level, held_by) = known_to_all(&map, &answers);

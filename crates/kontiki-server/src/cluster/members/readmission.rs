@@ -34,7 +34,7 @@ use crate::cluster::system::system_write::node_is;
 use crate::cluster::system::{audit, system_write};
 use crate::directory::readmitted::Readmitted;
 use crate::state::origin::Origin;
-use crate::state::system_partition::Held;
+use crate::state::system_partition::SystemState;
 use crate::state::this_node::ThisNode;
 use crate::state::{Cause, Disk, MapCopy, Network, OwnIdentity, Standing};
 
@@ -121,7 +121,7 @@ fn to_readmit<'a>(map: &'a PartitionMap, addr: &str) -> Result<Option<&'a NodeIn
 }
 
 /// Returns the readmitted addresses that no current member uses.
-pub(crate) fn open(held: &Held) -> Vec<String> {
+pub(crate) fn open(held: &SystemState) -> Vec<String> {
     let is_free = |former: &&NodeInfo| {
         held.map.node_at(&former.addr).is_some_and(|there| !there.state.is_member())
     };
@@ -134,7 +134,7 @@ pub(crate) fn open(held: &Held) -> Vec<String> {
 }
 
 /// Returns the operations that end the readmission of an address, if there is one.
-pub(crate) fn ended(held: &Held, addr: &str) -> Vec<Op<Bytes>> {
+pub(crate) fn ended(held: &SystemState, addr: &str) -> Vec<Op<Bytes>> {
     let there = held
         .readmitted
         .iter()

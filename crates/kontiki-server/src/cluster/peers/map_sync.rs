@@ -64,14 +64,14 @@ pub(crate) struct Fetcher {
 pub(crate) async fn run(fetcher: Fetcher, replicas: Arc<Replicas>, stopping: CancellationToken) {
     let mut suspicions = fetcher.map.suspicions();
     let mut next = Instant::now();
-    for turn in 0_usize.. {
+    for round in 0_usize.. {
         let suspected = tokio::select! {
             changed = suspicions.changed() => if changed.is_err() { return } else { true },
             () = sleep_until(next) => false,
             () = stopping.cancelled() => return,
         };
         tokio::select! {
-            () = ask(&fetcher, suspected, turn) => {}
+            () = ask(&fetcher, suspected, round) => {}
             () = stopping.cancelled() => return,
         }
         next = Instant::now() + polling_interval(&replicas, &fetcher.map);
@@ -161,14 +161,14 @@ pub(crate) async fn keep_members(
 
 /// Fetches the map from other members: from several if the map is `suspected` to be stale,
 /// otherwise until one responds.
-async fn ask(fetcher: &Fetcher, suspected: bool, turn: usize) {
+async fn ask(fetcher: &Fetcher, suspected: bool, round: usize) {
     let own = fetcher.own.node();
     let map = fetcher.map.current();
     let holders =
         map.get(PartitionId::SYSTEM).map(|system| system.replicas.clone()).unwrap_or_default();
     let of_holders: Vec<String> =
         holders.iter().filter(|r| r.node != own).filter_map(|r| fetcher.map.addr(r.node)).collect();
-    let mut addrs = order(&of_holders, fetcher.map.others(own), own, turn);
+    let mut addrs = order(&of_holders, fetcher.map.others(own), own, round);
 
     // Each silent member may cost a timeout, and a crash loop leaves many of them. The first keeps
     // its turn: members refuse the pings of a removed node, which would otherwise ask only other
@@ -207,13 +207,13 @@ async fn ask(fetcher: &Fetcher, suspected: bool, turn: usize) {
 /// large the cluster is. The other rounds start with each member in turn. Without them, two nodes
 /// that were removed from the system partition while they were down could keep confirming each
 /// other's stale map forever.
-fn order(holders: &[String], members: Vec<String>, own: NodeId, turn: usize) -> Vec<String> {
+fn order(holders: &[String], members: Vec<String>, own: NodeId, round: usize) -> Vec<String> {
     // Nodes that started together must not all ask the same member.
-    let offset = (turn / 2).wrapping_add(own.0 as usize);
-    let (mut addrs, rest) = if turn.is_multiple_of(2) {
-        (in_turn(holders.to_vec(), offset), members)
+    let offset = (round / 2).wrapping_add(own.0 as usize);
+    let (mut addrs, rest) = if round.is_multiple_of(2) {
+        (rotated(holders.to_vec(), offset), members)
     } else {
-        (Vec::new(), in_turn(members, offset))
+        (Vec::new(), rotated(members, offset))
     };
     for addr in rest {
         if !addrs.contains(&addr) {
@@ -224,8 +224,8 @@ fn order(holders: &[String], members: Vec<String>, own: NodeId, turn: usize) -> 
 }
 
 /// Rotates the members, so that each round starts with a different one.
-fn in_turn(mut addrs: Vec<String>, turn: usize) -> Vec<String> {
-    let first = turn.checked_rem(addrs.len()).unwrap_or_default();
+fn rotated(mut addrs: Vec<String>, round: usize) -> Vec<String> {
+    let first = round.checked_rem(addrs.len()).unwrap_or_default();
     addrs.rotate_left(first);
     addrs
 }
@@ -304,7 +304,7 @@ mod tests {
     #[test]
     fn each_member_is_asked_first_in_its_turn() {
         let all = ["a", "b", "c"].map(str::to_owned).to_vec();
-        let asked = |turn| order(&all[..1], all.clone(), NodeId(3), turn).concat();
+        let asked = |round| order(&all[..1], all.clone(), NodeId(3), round).concat();
         assert_eq!([1, 3, 5, 7].map(asked), ["abc", "bca", "cab", "abc"]);
         assert!(order(&[], vec![], NodeId(u64::MAX), 7).is_empty());
     }
@@ -313,18 +313,18 @@ mod tests {
     fn news_reaches_64_nodes_in_two_rounds_and_the_holders_share_the_work() {
         let all: Vec<_> = (1..=64).map(|node| format!("node-{node}")).collect();
         let holders = &all[20..23];
-        let first = |node, turn| order(holders, all.clone(), NodeId(node), turn).swap_remove(0);
-        for turn in 0..130 {
+        let first = |node, round| order(holders, all.clone(), NodeId(node), round).swap_remove(0);
+        for round in 0..130 {
             let asked: Vec<_> =
-                (1..=64).map(|node| [first(node, turn), first(node, turn + 1)]).collect();
+                (1..=64).map(|node| [first(node, round), first(node, round + 1)]).collect();
             assert!(
                 asked.iter().all(|both| both.iter().any(|addr| holders.contains(addr))),
-                "round {turn}"
+                "round {round}"
             );
             assert!(
                 all.iter()
                     .all(|addr| asked.iter().filter(|both| both.contains(addr)).count() <= 23),
-                "round {turn}"
+                "round {round}"
             );
         }
     }

@@ -40,7 +40,7 @@ use crate::cluster::system::survey::{
 };
 use crate::cluster::system::system_write;
 use crate::cluster::system::system_write::{node_is, put_node, write_if};
-use crate::state::system_partition::Held;
+use crate::state::system_partition::SystemState;
 use crate::state::this_node::ThisNode;
 use crate::state::{Network, OwnIdentity};
 
@@ -207,7 +207,7 @@ impl Driver {
             }
         };
         let Ok(statuses) = poller.rpc().status_within(timeout).await else { return POLL_EVERY };
-        let Ok(Held { map, partitioning, .. }) = self.this.system.read(system).await else {
+        let Ok(SystemState { map, partitioning, .. }) = self.this.system.read(system).await else {
             return POLL_EVERY;
         };
         let statuses = of_the_right_nodes(&map, statuses);
@@ -263,7 +263,7 @@ impl Driver {
     async fn act(
         &mut self,
         system: &Group,
-        held: &Held,
+        held: &SystemState,
         view: &View,
         mut steps: Vec<Step>,
         wanted_before: &[Step],
@@ -357,7 +357,7 @@ impl Driver {
 
     /// Adds the inputs for split and merge decisions to the view of the cluster, and updates the
     /// leader policy.
-    fn add_partitioning(&mut self, view: &mut View, held: &Held, reports: &[ReplicaReport]) {
+    fn add_partitioning(&mut self, view: &mut View, held: &SystemState, reports: &[ReplicaReport]) {
         view.settings = held.partitioning.settings.unwrap_or_default();
 
         // Older program versions did not record every split key that a user requested, so the old
@@ -440,7 +440,7 @@ impl Driver {
         }
     }
 
-    fn view(&mut self, held: &Held, statuses: &Statuses) -> View {
+    fn view(&mut self, held: &SystemState, statuses: &Statuses) -> View {
         let map = PartitionMap::clone(&held.map);
         let mut view =
             replication::with_factors(View { map, ..View::default() }, &held.replication);

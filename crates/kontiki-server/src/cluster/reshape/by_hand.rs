@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{Repartitioner, appends, map_update, reports};
 use crate::cluster::system::{audit, system_write};
-use crate::state::system_partition::Held;
+use crate::state::system_partition::SystemState;
 use crate::state::this_node::ThisNode;
 
 /// How long a call waits for the replicas to apply the previous split or merge.
@@ -61,7 +61,7 @@ pub(crate) async fn change_settings(
     change: SettingsChange,
 ) -> Result<PartitionSettings, CallError> {
     let system = system_write::newest(this).await?;
-    let Held { partitioning: held, merges_unknown, .. } = this.system.read(&system).await?;
+    let SystemState { partitioning: held, merges_unknown, .. } = this.system.read(&system).await?;
     let now = held.settings.unwrap_or_default();
     let settings = change.applied_to(now)?;
     // Only a change that does nothing but enable merging allows merges across split keys of unknown

@@ -21,7 +21,7 @@ use super::window::Window;
 
 /// The length of a round, after which the concurrency windows are divided again. A call counts as
 /// in flight for at most two rounds, so that a call that hangs does not block its namespace.
-const TURN_EVERY: Duration = Duration::from_millis(100);
+const TICK_EVERY: Duration = Duration::from_millis(100);
 /// A namespace counts as active for this long after a call.
 const ACTIVE_FOR: Duration = Duration::from_secs(2);
 /// The maximum total cost of the queued calls of one namespace and kind. It equals 5 MB of writes,
@@ -36,8 +36,8 @@ pub(super) struct Shares {
     /// For each kind of call, a namespace's share of the concurrency window per unit of weight, or
     /// `None` if the window has room for all calls.
     levels_ns: [Option<u64>; 3],
-    turn: u64,
-    turned: Option<Instant>,
+    tick: u64,
+    ticked: Option<Instant>,
 }
 
 struct Active {
@@ -60,7 +60,7 @@ struct Lane {
 /// The cost charged for a call in flight.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Charge {
-    turn: u64,
+    tick: u64,
     price_ns: u64,
 }
 
@@ -81,7 +81,7 @@ impl Shares {
         price_ns: u64,
         now: Instant,
     ) -> Entry {
-        self.turn_if_due(now);
+        self.tick_if_due(now);
         let active = self.active.entry(id).or_insert_with(|| Active {
             weight: 1,
             called: now,
@@ -89,10 +89,10 @@ impl Shares {
         });
         active.weight = weight.into();
         active.called = now;
-        let turn = self.turn;
+        let tick = self.tick;
         let share_ns = self.share_ns(kind, weight.into());
         self.active.get_mut(&id).map_or(Entry::Full, |active| {
-            active.lanes[kind as usize].enter(price_ns, share_ns, turn)
+            active.lanes[kind as usize].enter(price_ns, share_ns, tick)
         })
     }
 
@@ -111,12 +111,12 @@ impl Shares {
         let share_ns = self.share_ns(kind, self.active.get(&id).map_or(1, |active| active.weight));
         if let Some(Active { lanes, .. }) = self.active.get_mut(&id) {
             let lane = &mut lanes[kind as usize];
-            if let Some(running_ns) = lane.running_ns.get_mut((self.turn - charge.turn) as usize) {
+            if let Some(running_ns) = lane.running_ns.get_mut((self.tick - charge.tick) as usize) {
                 *running_ns = running_ns.saturating_sub(charge.price_ns);
             }
-            lane.start_queued(share_ns, self.turn);
+            lane.start_queued(share_ns, self.tick);
         }
-        self.turn_if_due(now);
+        self.tick_if_due(now);
     }
 
     fn competes(&self) -> bool {
@@ -132,12 +132,12 @@ impl Shares {
         }
     }
 
-    fn turn_if_due(&mut self, now: Instant) {
-        if self.turned.is_some_and(|turned| now - turned < TURN_EVERY) {
+    fn tick_if_due(&mut self, now: Instant) {
+        if self.ticked.is_some_and(|ticked| now - ticked < TICK_EVERY) {
             return;
         }
-        self.turn += 1;
-        self.turned = Some(now);
+        self.tick += 1;
+        self.ticked = Some(now);
         self.active.retain(|_, active| now - active.called < ACTIVE_FOR);
         for (kind, _) in Kind::NAMED {
             let at = kind as usize;
@@ -149,7 +149,7 @@ impl Shares {
             };
             if self.competes() {
                 let is_full = level_ns(self.windows[at].size_ns(), needs()).is_some();
-                self.windows[at].turn(is_full);
+                self.windows[at].tick(is_full);
             } else {
                 self.windows[at] = Window::default();
             }
@@ -157,7 +157,7 @@ impl Shares {
             let shares_ns: Vec<_> =
                 self.active.values().map(|active| self.share_ns(kind, active.weight)).collect();
             for (active, share_ns) in self.active.values_mut().zip(shares_ns) {
-                active.lanes[at].turn(share_ns, self.turn);
+                active.lanes[at].tick(share_ns, self.tick);
             }
         }
     }
@@ -188,11 +188,11 @@ impl Lane {
         self.running_ns() == 0 || self.running_ns() + price_ns <= share_ns
     }
 
-    fn enter(&mut self, price_ns: u64, share_ns: u64, turn: u64) -> Entry {
+    fn enter(&mut self, price_ns: u64, share_ns: u64, tick: u64) -> Entry {
         self.peak_ns = self.peak_ns.max(self.running_ns() + self.queued_ns + price_ns);
         if self.queue.is_empty() && self.has_room(price_ns, share_ns) {
             self.running_ns[0] += price_ns;
-            return Entry::Now(Charge { turn, price_ns });
+            return Entry::Now(Charge { tick, price_ns });
         }
         if self.queued_ns >= QUEUED_NS_MAX {
             return Entry::Full;
@@ -203,22 +203,22 @@ impl Lane {
         Entry::Later(receiver)
     }
 
-    fn start_queued(&mut self, share_ns: u64, turn: u64) {
+    fn start_queued(&mut self, share_ns: u64, tick: u64) {
         while self.queue.front().is_some_and(|(price_ns, caller)| {
             caller.is_closed() || self.has_room(*price_ns, share_ns)
         }) && let Some((price_ns, caller)) = self.queue.pop_front()
         {
             self.queued_ns -= price_ns;
-            if caller.send(Charge { turn, price_ns }).is_ok() {
+            if caller.send(Charge { tick, price_ns }).is_ok() {
                 self.running_ns[0] += price_ns;
             }
         }
     }
 
-    fn turn(&mut self, share_ns: u64, turn: u64) {
+    fn tick(&mut self, share_ns: u64, tick: u64) {
         self.running_ns = [0, self.running_ns[0]];
         self.peak_ns = self.running_ns() + self.queued_ns;
-        self.start_queued(share_ns, turn);
+        self.start_queued(share_ns, tick);
     }
 }
 
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_that_hangs_holds_its_namespace_up_for_two_turns_and_no_other_kind() {
+    fn a_call_that_hangs_holds_its_namespace_up_for_two_ticks_and_no_other_kind() {
         let mut shares = Shares::default();
         let start = Instant::now();
         let one = NamespaceId(1);
@@ -287,11 +287,11 @@ mod tests {
         };
         assert!(matches!(shares.enter(one, 1, Kind::Write, PRICE_NS, start), Entry::Full));
         assert!(matches!(
-            shares.enter(one, 1, Kind::Read, PRICE_NS, start + TURN_EVERY),
+            shares.enter(one, 1, Kind::Read, PRICE_NS, start + TICK_EVERY),
             Entry::Now(_)
         ));
         assert!(turn.try_recv().is_err());
-        shares.enter(other, 1, Kind::Read, PRICE_NS, start + 2 * TURN_EVERY);
+        shares.enter(other, 1, Kind::Read, PRICE_NS, start + 2 * TICK_EVERY);
         assert!(turn.try_recv().is_ok());
     }
 }

@@ -50,7 +50,7 @@ impl Window {
 
     /// Adjusts the window based on the calls since the last round. `is_full` means that the
     /// namespaces' demand exceeded the window.
-    pub(super) fn turn(&mut self, is_full: bool) {
+    pub(super) fn tick(&mut self, is_full: bool) {
         if self.samples.len() < SAMPLES.0 {
             return;
         }
@@ -78,13 +78,13 @@ mod tests {
     /// Runs for thirty seconds on a node whose calls take `took_us(floors)`, and returns the
     /// largest window in the last second, in multiples of `FLOOR_NS`.
     fn settled(window: &mut Window, took_us: impl Fn(f64) -> f64) -> f64 {
-        let mut turn = |_| {
+        let mut tick = |_| {
             let floors = window.size_ns() as f64 / FLOOR_NS as f64;
             (0..200).for_each(|_| window.sample(Duration::from_micros(took_us(floors) as u64)));
-            window.turn(true);
+            window.tick(true);
             floors
         };
-        (0..300).map(&mut turn).collect::<Vec<_>>()[290..].iter().copied().fold(0.0, f64::max)
+        (0..300).map(&mut tick).collect::<Vec<_>>()[290..].iter().copied().fold(0.0, f64::max)
     }
 
     #[test]

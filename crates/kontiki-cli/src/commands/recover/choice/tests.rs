@@ -23,7 +23,7 @@ fn partition(id: u64, keys: &str, bounds: u64) -> Descriptor {
 
 /// A replica that has applied its whole log, and knows it to be committed. Its replica id equals
 /// its node id.
-fn on(node: u64, descriptor: Descriptor, term: u64, index: u64) -> Held {
+fn on(node: u64, descriptor: Descriptor, term: u64, index: u64) -> SurvivingReplica {
     let last = LogEnd { term, leader: ReplicaId(0), index };
     let replica = ReplicaId(node);
     let clock = Version::ZERO;
@@ -37,19 +37,19 @@ fn on(node: u64, descriptor: Descriptor, term: u64, index: u64) -> Held {
         clock,
         finding: None,
     };
-    Held {
+    SurvivingReplica {
         committed: Some(descriptor),
         applied_index: (term > 0).then_some(index),
-        ..Held::new(NodeId(node), found)
+        ..SurvivingReplica::new(NodeId(node), found)
     }
 }
 
-fn empty(node: u64, descriptor: Descriptor) -> Held {
+fn empty(node: u64, descriptor: Descriptor) -> SurvivingReplica {
     on(node, descriptor, 0, 0)
 }
 
 /// Describes the choice for each range of user keys, one line per range.
-fn chosen(held: &[Held], map: &[Descriptor]) -> Vec<String> {
+fn chosen(held: &[SurvivingReplica], map: &[Descriptor]) -> Vec<String> {
     let line = |piece: &Piece| {
         let user = |bound: &Bytes| {
             String::from_utf8_lossy(bound.get(4..).unwrap_or_default()).into_owned()
@@ -89,14 +89,17 @@ fn a_lagging_parent_gives_only_the_keys_that_nothing_newer_holds() {
 
 #[test]
 fn a_split_that_was_never_committed_loses_to_one_that_was() {
-    let stale =
-        |descriptor, committed| Held { committed, clock: Version(9), ..on(1, descriptor, 1, 11) };
+    let stale = |descriptor, committed| SurvivingReplica {
+        committed,
+        clock: Version(9),
+        ..on(1, descriptor, 1, 11)
+    };
     let parent = stale(partition(2, "..m", 2), Some(partition(2, "..", 1)));
     let held = [parent, stale(partition(3, "m..", 2), None), on(2, partition(4, "g..", 2), 2, 3)];
     assert_eq!(chosen(&held, &[]), ["p2 ..g from p2 on n1", "p4 g.. from p4 on n2"]);
     let older = [on(1, partition(2, "..", 1), 1, 11), on(2, partition(2, "..", 1), 2, 11)];
     assert_eq!(
-        to_replay(&older).map(Held::name).collect::<Vec<_>>(),
+        to_replay(&older).map(SurvivingReplica::name).collect::<Vec<_>>(),
         [(NodeId(2), PartitionId(2))]
     );
 }
@@ -107,8 +110,9 @@ fn a_merge_counts_unless_the_right_partition_has_gone_on() {
     let right = partition(3, "m..", 2);
     let joint = partition(2, "..", 3);
     let seal = Seal { into: Route { partition: left.id, epoch: left.epoch }, index: 7 };
-    let behind = [on(1, left, 1, 20), Held { seal: Some(seal), ..on(1, right.clone(), 2, 7) }];
-    let with = |other: Held| [behind[0].clone(), behind[1].clone(), other];
+    let behind =
+        [on(1, left, 1, 20), SurvivingReplica { seal: Some(seal), ..on(1, right.clone(), 2, 7) }];
+    let with = |other: SurvivingReplica| [behind[0].clone(), behind[1].clone(), other];
     assert_eq!(
         chosen(&behind, std::slice::from_ref(&joint)),
         ["p2 ..m from p2 on n1", "p2 m.. from p3 on n1"]
@@ -146,7 +150,7 @@ fn changing(sets: &[&[u64]], seen: &[u64]) -> Piece {
         replica.role = Role::Joining;
     }
     let set = |ids: &&[u64]| ids.iter().map(|id| (ReplicaId(*id), NodeId(*id))).collect();
-    let mut held: Vec<Held> =
+    let mut held: Vec<SurvivingReplica> =
         seen.iter().map(|node| on(*node, descriptor.clone(), 3, 17)).collect();
     held[0].found.voters = sets.iter().map(set).collect();
     pieces(&held, &[]).remove(1)
@@ -175,13 +179,13 @@ fn an_outvoted_replica_loses_a_tie_and_is_named_if_it_is_the_source() {
         finding.replaced = vec![*whole.replica_on(NodeId(1)).expect("a voter")];
         let held = on(node, whole.clone(), 1, index);
         let found = FoundReplica { finding: Some(finding), ..held.found.clone() };
-        Held {
+        SurvivingReplica {
             committed: held.committed,
             applied_index: held.applied_index,
-            ..Held::new(held.node, found)
+            ..SurvivingReplica::new(held.node, found)
         }
     };
-    let source = |held: &[Held]| {
+    let source = |held: &[SurvivingReplica]| {
         let source = pieces(held, &[]).remove(1).source.expect("a source");
         (source.node.0, source.failed_check().is_some())
     };
