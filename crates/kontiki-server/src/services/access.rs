@@ -2,163 +2,112 @@
 
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
-use kontiki_client::rpc::EndpointExt as _;
 use kontiki_client::rpc::request::{
     AwaitRules, ChangeAccess, ChangeLogins, CheckWrite, GetLogins, GetRefusals, GetRevokedKeys,
     GetUsers, ReadAudit,
 };
 use kontiki_proto::v1;
-use kontiki_proto::v1::access_server::Access;
-use kontiki_types::logins::LoginChange;
+use kontiki_types::access::Need;
 use kontiki_types::{Reject, encoding, limits};
-use tonic::{Request, Response, Status};
+use tonic::Status;
 
-use super::implement::implement;
-use super::{NodeService, administering, client_failed, counted, failed, space_of};
+use super::table::{Call, Method, Table};
+use super::{client_failed, failed, space_of};
 
-implement!(
-    #[async_trait]
-    impl Access for NodeService {
-        type AuditStream = BoxStream<'static, Result<v1::AuditResponse, Status>>;
+#[derive(Clone)]
+pub(super) struct Access;
 
-        async fn users(
-            &self,
-            request: Request<v1::UsersRequest>,
-        ) -> Result<Response<v1::UsersResponse>, Status> {
-            let (local, time, v1::UsersRequest { without_users, local_only }) = self.open(request);
-            let users =
-                self.ask(&local, GetUsers { with_users: !without_users }, local_only, time).await;
-            counted(&self.local, "Access/Users", users.map(Into::into))
-        }
+impl Table for Access {
+    const NAME: &'static str = "kontiki.v1.Access";
+    const METHODS: &'static [Method] = &[
+        Method::new("Access/Users", Need::Known, |call| call.unary(users)),
+        Method::new("Access/Change", Need::Known, |call| call.unary(change)),
+        Method::new("Access/AwaitRules", Need::Known, |call| call.unary(await_rules)),
+        Method::new("Access/CheckWrite", Need::Known, |call| call.unary(check_write)),
+        Method::new("Access/Refusals", Need::Admin, |call| call.unary(refusals)),
+        Method::new("Access/RevokedKeys", Need::Admin, |call| call.unary(revoked_keys)),
+        Method::new("Access/Audit", Need::Admin, |call| call.streaming(audit)),
+        Method::new("Access/Logins", Need::Known, |call| call.unary(logins)),
+        Method::new("Access/ChangeLogins", Need::Admin, |call| call.unary(change_logins)),
+    ];
+}
 
-        async fn revoked_keys(
-            &self,
-            request: Request<v1::RevokedKeysRequest>,
-        ) -> Result<Response<v1::RevokedKeysResponse>, Status> {
-            let (local, time, v1::RevokedKeysRequest { local_only }) = self.open(request);
-            let revoked = self.ask(&local, GetRevokedKeys, local_only, time).await;
-            counted(&self.local, "Access/RevokedKeys", revoked.map(Into::into))
-        }
+async fn users(call: Call, asked: v1::UsersRequest) -> Result<v1::UsersResponse, Status> {
+    Ok(call.ask(GetUsers { with_users: !asked.without_users }, asked.local_only).await?.into())
+}
 
-        async fn change(
-            &self,
-            request: Request<v1::ChangeAccessRequest>,
-        ) -> Result<Response<v1::ChangeAccessResponse>, Status> {
-            let (local, time, message) = self.open(request);
-            let changed = match (message.after_version, message.try_into()) {
-                (_, Err(reject)) => Err(failed(reject)),
-                (Some(after), Ok(change)) => local
-                    .send(ChangeAccess { change, after }, time)
-                    .await
-                    .map(|version| (version, vec![]))
-                    .map_err(failed),
-                (None, Ok(change)) => {
-                    let changed = administering(&self.client, &local, time)
-                        .change_access(change)
-                        .await
-                        .map_err(client_failed);
-                    changed.map(|changed| {
-                        (changed.version, changed.unconfirmed.iter().map(|node| node.0).collect())
-                    })
-                }
-            };
-            let response = |(version, unconfirmed_node_ids)| v1::ChangeAccessResponse {
-                version,
-                unconfirmed_node_ids,
-            };
-            counted(&self.local, "Access/Change", changed.map(response))
-        }
-
-        async fn await_rules(
-            &self,
-            request: Request<v1::AwaitRulesRequest>,
-        ) -> Result<Response<v1::AwaitRulesResponse>, Status> {
-            let (local, time, message) = self.open(request);
-            let kept = local.send(AwaitRules { version: message.version }, time).await;
-            counted(
-                &self.local,
-                "Access/AwaitRules",
-                kept.map(|()| v1::AwaitRulesResponse {}).map_err(failed),
-            )
-        }
-
-        async fn check_write(
-            &self,
-            request: Request<v1::CheckWriteRequest>,
-        ) -> Result<Response<v1::CheckWriteResponse>, Status> {
-            let (local, time, mut message) = self.open(request);
-            let allowed = async {
-                let range = space_of(&local, &mut message)?.range(&message.start, &message.end);
-                limits::check_range(&range)?;
-                local.send(CheckWrite { range }, time).await
-            };
-            counted(
-                &self.local,
-                "Access/CheckWrite",
-                allowed.await.map(|()| v1::CheckWriteResponse {}).map_err(failed),
-            )
-        }
-
-        async fn refusals(
-            &self,
-            request: Request<v1::RefusalsRequest>,
-        ) -> Result<Response<v1::RefusalsResponse>, Status> {
-            let (local, time, _) = self.open(request);
-            counted(
-                &self.local,
-                "Access/Refusals",
-                local.send(GetRefusals, time).await.map(Into::into).map_err(failed),
-            )
-        }
-
-        async fn logins(
-            &self,
-            request: Request<v1::LoginsRequest>,
-        ) -> Result<Response<v1::LoginsResponse>, Status> {
-            let (local, time, _) = self.open(request);
-            let logins = local.send(GetLogins, time).await.map_err(failed);
-            let response = |logins| v1::LoginsResponse { logins: encoding::encode(&logins).into() };
-            counted(&self.local, "Access/Logins", logins.map(response))
-        }
-
-        async fn change_logins(
-            &self,
-            request: Request<v1::ChangeLoginsRequest>,
-        ) -> Result<Response<v1::ChangeAccessResponse>, Status> {
-            let (local, time, v1::ChangeLoginsRequest { change, after_version }) =
-                self.open(request);
-            let changed = match encoding::decode::<LoginChange>(&change) {
-                Ok(change) => local
-                    .send(ChangeLogins { change, after: after_version }, time)
-                    .await
-                    .map_err(failed),
-                Err(error) => Err(failed(Reject::invalid(format!(
-                    "the change cannot be read: {error}; use etcd's Auth service"
-                )))),
-            };
-            let response =
-                |version| v1::ChangeAccessResponse { version, unconfirmed_node_ids: Vec::new() };
-            counted(&self.local, "Access/ChangeLogins", changed.map(response))
-        }
-
-        async fn audit(
-            &self,
-            request: Request<v1::AuditRequest>,
-        ) -> Result<Response<Self::AuditStream>, Status> {
-            let (local, time, v1::AuditRequest { after, follow, local_only }) = self.open(request);
-            let rows = if local_only {
-                local
-                    .send(ReadAudit { after, follow }, time)
-                    .await
-                    .map(|rows| rows.map_err(failed).boxed())
-                    .map_err(failed)
-            } else {
-                Ok(administering(&self.client, &local, time)
-                    .audit(after, follow)
-                    .map_err(client_failed)
-                    .boxed())
-            };
-            counted(&self.local, "Access/Audit", rows.map(|rows| rows.map_ok(Into::into).boxed()))
-        }
+async fn change(
+    call: Call,
+    asked: v1::ChangeAccessRequest,
+) -> Result<v1::ChangeAccessResponse, Status> {
+    let after = asked.after_version;
+    let change = asked.try_into().map_err(failed)?;
+    if let Some(after) = after {
+        let version = call.here(ChangeAccess { change, after }).await?;
+        return Ok(v1::ChangeAccessResponse { version, unconfirmed_node_ids: Vec::new() });
     }
-);
+
+    let changed = call.client().change_access(change).await.map_err(client_failed)?;
+    let unconfirmed_node_ids = changed.unconfirmed.iter().map(|node| node.0).collect();
+    Ok(v1::ChangeAccessResponse { version: changed.version, unconfirmed_node_ids })
+}
+
+async fn await_rules(
+    call: Call,
+    asked: v1::AwaitRulesRequest,
+) -> Result<v1::AwaitRulesResponse, Status> {
+    call.here(AwaitRules { version: asked.version }).await?;
+    Ok(v1::AwaitRulesResponse {})
+}
+
+async fn check_write(
+    call: Call,
+    mut asked: v1::CheckWriteRequest,
+) -> Result<v1::CheckWriteResponse, Status> {
+    let space = space_of(&call.local, &mut asked).map_err(failed)?;
+    let range = space.range(&asked.start, &asked.end);
+    limits::check_range(&range).map_err(failed)?;
+    call.here(CheckWrite { range }).await?;
+    Ok(v1::CheckWriteResponse {})
+}
+
+async fn refusals(call: Call, _: v1::RefusalsRequest) -> Result<v1::RefusalsResponse, Status> {
+    Ok(call.here(GetRefusals).await?.into())
+}
+
+async fn revoked_keys(
+    call: Call,
+    asked: v1::RevokedKeysRequest,
+) -> Result<v1::RevokedKeysResponse, Status> {
+    Ok(call.ask(GetRevokedKeys, asked.local_only).await?.into())
+}
+
+async fn audit(
+    call: Call,
+    asked: v1::AuditRequest,
+) -> Result<BoxStream<'static, Result<v1::AuditResponse, Status>>, Status> {
+    let v1::AuditRequest { after, follow, local_only } = asked;
+    let rows = if local_only {
+        call.here(ReadAudit { after, follow }).await?.map_err(failed).boxed()
+    } else {
+        call.client().audit(after, follow).map_err(client_failed).boxed()
+    };
+    Ok(rows.map_ok(Into::into).boxed())
+}
+
+async fn logins(call: Call, _: v1::LoginsRequest) -> Result<v1::LoginsResponse, Status> {
+    let logins = call.here(GetLogins).await?;
+    Ok(v1::LoginsResponse { logins: encoding::encode(&logins).into() })
+}
+
+async fn change_logins(
+    call: Call,
+    asked: v1::ChangeLoginsRequest,
+) -> Result<v1::ChangeAccessResponse, Status> {
+    let change = encoding::decode(&asked.change).map_err(|error| {
+        let why = format!("the change cannot be read: {error}; use etcd's Auth service");
+        failed(Reject::invalid(why))
+    })?;
+    let version = call.here(ChangeLogins { change, after: asked.after_version }).await?;
+    Ok(v1::ChangeAccessResponse { version, unconfirmed_node_ids: Vec::new() })
+}

@@ -3,241 +3,169 @@
 use kontiki_client::rpc::request::{
     ChangeCluster, GetReplication, ListReadmissions, Readmit, SetReplicas, TransferLeader,
 };
-use kontiki_client::rpc::{ClusterChange, EndpointExt as _, Join};
-use kontiki_proto::v1::cluster_server::Cluster;
+use kontiki_client::rpc::{ClusterChange, Endpoint as _, Join};
 use kontiki_proto::{CLUSTER_METADATA, convert, v1};
-use kontiki_types::{NodeId, PartitionId, Reject, ReplicaId};
-use tonic::{Request, Response, Status};
+use kontiki_types::access::Need;
+use kontiki_types::{NodeId, PartitionId, Reject, ReplicaId, address, limits};
+use tonic::{Response, Status};
 
-use super::implement::implement;
-use super::{NodeService, administering, client_failed, counted, failed, origin};
-use crate::state::status;
+use super::table::{Call, Method, Table};
+use super::{client_failed, failed};
+use crate::state;
 
-impl NodeService {
-    async fn transfer(
-        &self,
-        request: Request<v1::TransferLeaderRequest>,
-    ) -> Result<v1::TransferLeaderResponse, Status> {
-        let (local, time, v1::TransferLeaderRequest { partition_id, to_node_id, local_only }) =
-            self.open(request);
-        let partition = PartitionId(partition_id);
-        let to = NodeId(to_node_id);
-        if local_only {
-            local.send(TransferLeader { partition, to }, time).await.map_err(failed)?;
-        } else {
-            let done =
-                administering(&self.client, &local, time).transfer_leader(partition, to).await;
-            done.map_err(client_failed)?;
-        }
-        Ok(v1::TransferLeaderResponse {})
-    }
+#[derive(Clone)]
+pub(super) struct Cluster;
 
-    async fn take_in(&self, request: Request<v1::JoinRequest>) -> Result<v1::JoinResponse, Status> {
-        let (local, time, message) = self.open(request);
-        let v1::JoinRequest {
-            addr,
-            store_id,
-            zone,
-            cluster_name,
-            former_node_id,
-            local_only,
-            known_level,
-        } = message;
-        let store = convert::store_id(&store_id).map_err(failed)?;
-        let store = store.ok_or_else(|| {
-            failed(Reject::invalid(
-                "store_id is not set; a node joins with its data directory's id",
-            ))
-        })?;
-        let addr = kontiki_types::address::without_url(&addr).to_owned();
-        if addr.is_empty() {
-            return Err(failed(Reject::invalid(
-                "addr is not set; give the address that the node will serve at, as host:port",
-            )));
-        }
-        // A member that has moved may be needed for the quorum that records its address.
-        self.local.this().map.note_announced(store, &addr);
-        let join = Join {
-            addr,
-            store,
-            zone,
-            cluster_name,
-            former: former_node_id.map(NodeId),
-            level: known_level.into(),
-        };
-        let change = ClusterChange::Join(join);
-        let joined = self.ask(&local, ChangeCluster { change }, local_only, time).await?;
-        let joined =
-            joined.ok_or_else(|| Status::internal("the response to a join has no node id"))?;
-        Ok(joined.into())
-    }
+impl Table for Cluster {
+    const NAME: &'static str = "kontiki.v1.Cluster";
+    const METHODS: &'static [Method] = &[
+        Method::new("Cluster/Partitions", Need::Map, |call| call.unary_with_metadata(partitions)),
+        Method::new("Cluster/Status", Need::Observe, |call| call.unary(status)),
+        Method::new("Cluster/Nodes", Need::Observe, |call| call.unary(nodes)),
+        Method::new("Cluster/Join", Need::Node, |call| call.unary(join)),
+        Method::new("Cluster/TransferLeader", Need::Admin, |call| call.unary(transfer_leader)),
+        Method::new("Cluster/ChangeReplicas", Need::Admin, |call| call.unary(change_replicas)),
+        Method::new("Cluster/Decommission", Need::Admin, |call| call.unary(decommission)),
+        Method::new("Cluster/RemoveNode", Need::Admin, |call| call.unary(remove_node)),
+        Method::new("Cluster/Readmit", Need::Admin, |call| call.unary(readmit)),
+        Method::new("Cluster/Readmissions", Need::Map, |call| call.unary(readmissions)),
+        Method::new("Cluster/Replication", Need::Observe, |call| call.unary(replication)),
+        Method::new("Cluster/SetReplicas", Need::Admin, |call| call.unary(set_replicas)),
+    ];
+    const MESSAGE_BYTES_MAX: Option<usize> = Some(limits::MESSAGE_BYTES_MAX);
 }
 
-implement!(
-    #[async_trait]
-    impl Cluster for NodeService {
-        async fn status(
-            &self,
-            _: Request<v1::StatusRequest>,
-        ) -> Result<Response<v1::StatusResponse>, Status> {
-            let status = status::now(self.local.this());
-            counted(
-                &self.local,
-                "Cluster/Status",
-                Ok(v1::StatusResponse { status: Some((&status).into()) }),
-            )
-        }
+async fn partitions(
+    call: Call,
+    _: v1::PartitionsRequest,
+) -> Result<Response<v1::PartitionsResponse>, Status> {
+    let this = call.local.this();
+    let map = this.standing.verified_map().await.map_err(failed)?;
+    let map = this.authorizer.map_for(call.local.origin(), map);
+    let mut response = Response::new(convert::partitions_response(&map, &this.replicas.leaders()));
 
-        async fn nodes(
-            &self,
-            _: Request<v1::NodesRequest>,
-        ) -> Result<Response<v1::NodesResponse>, Status> {
-            let map = self.local.this().standing.verified_map().await.map_err(failed);
-            let response = map.map(|map| v1::NodesResponse {
-                nodes: map.nodes.iter().map(convert::node_info_to).collect(),
-            });
-            counted(&self.local, "Cluster/Nodes", response)
-        }
-
-        async fn partitions(
-            &self,
-            request: Request<v1::PartitionsRequest>,
-        ) -> Result<Response<v1::PartitionsResponse>, Status> {
-            let map = match self.local.this().standing.verified_map().await {
-                Ok(map) => self.local.this().authorizer.map_for(&origin(request.extensions()), map),
-                Err(error) => {
-                    return counted(&self.local, "Cluster/Partitions", Err(failed(error)));
-                }
-            };
-            let mut response = Response::new(convert::partitions_response(
-                &map,
-                &self.local.this().replicas.leaders(),
-            ));
-            // Omit the cluster id while it is provisional, because a client keeps the first id that
-            // it receives.
-            if !self.local.this().own.is_id_provisional()
-                && let Ok(cluster) = self.local.this().own.identity().cluster.to_string().parse()
-            {
-                response.metadata_mut().insert(CLUSTER_METADATA, cluster);
-            }
-            let result = Ok(response);
-            self.local.this().metrics.grpc("Cluster/Partitions", &result);
-            result
-        }
-
-        async fn transfer_leader(
-            &self,
-            request: Request<v1::TransferLeaderRequest>,
-        ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
-            counted(&self.local, "Cluster/TransferLeader", self.transfer(request).await)
-        }
-
-        async fn join(
-            &self,
-            request: Request<v1::JoinRequest>,
-        ) -> Result<Response<v1::JoinResponse>, Status> {
-            counted(&self.local, "Cluster/Join", self.take_in(request).await)
-        }
-
-        async fn change_replicas(
-            &self,
-            request: Request<v1::ChangeReplicasRequest>,
-        ) -> Result<Response<v1::ChangeReplicasResponse>, Status> {
-            let (local, time, message) = self.open(request);
-            let v1::ChangeReplicasRequest {
-                partition_id,
-                conf,
-                add_node_ids,
-                remove_replica_ids,
-                local_only,
-            } = message;
-            let change = ClusterChange::Replicas {
-                partition: PartitionId(partition_id),
-                conf,
-                add: add_node_ids.into_iter().map(NodeId).collect(),
-                remove: remove_replica_ids.into_iter().map(ReplicaId).collect(),
-            };
-            let done = self.ask(&local, ChangeCluster { change }, local_only, time).await;
-            counted(
-                &self.local,
-                "Cluster/ChangeReplicas",
-                done.map(|_| v1::ChangeReplicasResponse {}),
-            )
-        }
-
-        async fn decommission(
-            &self,
-            request: Request<v1::DecommissionRequest>,
-        ) -> Result<Response<v1::DecommissionResponse>, Status> {
-            let (local, time, v1::DecommissionRequest { node_id, local_only }) = self.open(request);
-            let change = ClusterChange::Decommission(NodeId(node_id));
-            let done = self.ask(&local, ChangeCluster { change }, local_only, time).await;
-            counted(&self.local, "Cluster/Decommission", done.map(|_| v1::DecommissionResponse {}))
-        }
-
-        async fn remove_node(
-            &self,
-            request: Request<v1::RemoveNodeRequest>,
-        ) -> Result<Response<v1::RemoveNodeResponse>, Status> {
-            let (local, time, v1::RemoveNodeRequest { node_id, local_only, force }) =
-                self.open(request);
-            let change = ClusterChange::Remove { node: NodeId(node_id), force };
-            let done = self.ask(&local, ChangeCluster { change }, local_only, time).await;
-            counted(&self.local, "Cluster/RemoveNode", done.map(|_| v1::RemoveNodeResponse {}))
-        }
-
-        async fn readmit(
-            &self,
-            request: Request<v1::ReadmitRequest>,
-        ) -> Result<Response<v1::ReadmitResponse>, Status> {
-            let (local, time, v1::ReadmitRequest { addr, local_only }) = self.open(request);
-            let done = self.ask(&local, Readmit { addr }, local_only, time).await;
-            counted(&self.local, "Cluster/Readmit", done.map(|_| v1::ReadmitResponse {}))
-        }
-
-        async fn readmissions(
-            &self,
-            request: Request<v1::ReadmissionsRequest>,
-        ) -> Result<Response<v1::ReadmissionsResponse>, Status> {
-            let (local, time, message) = self.open(request);
-            let answer = self.ask(&local, ListReadmissions, message.local_only, time).await;
-            let response = answer.map(|addrs| v1::ReadmissionsResponse { addrs });
-            counted(&self.local, "Cluster/Readmissions", response)
-        }
-
-        async fn replication(
-            &self,
-            request: Request<v1::ReplicationRequest>,
-        ) -> Result<Response<v1::ReplicationResponse>, Status> {
-            let (local, time, message) = self.open(request);
-            let answer = self.ask(&local, GetReplication, message.local_only, time).await;
-            let response = answer.map(|factors| v1::ReplicationResponse {
-                replicas: factors.cluster,
-                namespaces: factors
-                    .namespaces
-                    .into_iter()
-                    .map(|(id, replicas)| (id.0, replicas))
-                    .collect(),
-            });
-            counted(&self.local, "Cluster/Replication", response)
-        }
-
-        async fn set_replicas(
-            &self,
-            request: Request<v1::SetReplicasRequest>,
-        ) -> Result<Response<v1::SetReplicasResponse>, Status> {
-            let (local, time, v1::SetReplicasRequest { replicas, namespace, inherit, local_only }) =
-                self.open(request);
-            let done = if inherit && replicas != 0 {
-                Err(failed(Reject::invalid(
-                    "the request has both replicas and inherit; give one of them",
-                )))
-            } else {
-                let namespace = (!namespace.is_empty()).then_some(namespace);
-                let replicas = (!inherit).then_some(replicas);
-                self.ask(&local, SetReplicas { namespace, replicas }, local_only, time).await
-            };
-            counted(&self.local, "Cluster/SetReplicas", done.map(|_| v1::SetReplicasResponse {}))
-        }
+    // A provisional cluster id is omitted, because a client keeps the first id that it receives.
+    if let Some(cluster) = call.local.cluster().and_then(|id| id.to_string().parse().ok()) {
+        response.metadata_mut().insert(CLUSTER_METADATA, cluster);
     }
-);
+    Ok(response)
+}
+
+async fn status(call: Call, _: v1::StatusRequest) -> Result<v1::StatusResponse, Status> {
+    let status = state::status::now(call.local.this());
+    Ok(v1::StatusResponse { status: Some((&status).into()) })
+}
+
+async fn nodes(call: Call, _: v1::NodesRequest) -> Result<v1::NodesResponse, Status> {
+    let map = call.local.this().standing.verified_map().await.map_err(failed)?;
+    Ok(v1::NodesResponse { nodes: map.nodes.iter().map(convert::node_info_to).collect() })
+}
+
+async fn join(call: Call, asked: v1::JoinRequest) -> Result<v1::JoinResponse, Status> {
+    let store = convert::store_id(&asked.store_id).map_err(failed)?.ok_or_else(|| {
+        failed(Reject::invalid("store_id is not set; a node joins with its data directory's id"))
+    })?;
+    let addr = address::without_url(&asked.addr).to_owned();
+    if addr.is_empty() {
+        return Err(failed(Reject::invalid(
+            "addr is not set; give the address that the node will serve at, as host:port",
+        )));
+    }
+
+    // A member that has moved may be needed for the quorum that records its address.
+    call.local.this().map.note_announced(store, &addr);
+    let change = ClusterChange::Join(Join {
+        addr,
+        store,
+        zone: asked.zone,
+        cluster_name: asked.cluster_name,
+        former: asked.former_node_id.map(NodeId),
+        level: asked.known_level.into(),
+    });
+    let joined = call.ask(ChangeCluster { change }, asked.local_only).await?;
+    Ok(joined.ok_or_else(|| Status::internal("the response to a join has no node id"))?.into())
+}
+
+async fn transfer_leader(
+    call: Call,
+    asked: v1::TransferLeaderRequest,
+) -> Result<v1::TransferLeaderResponse, Status> {
+    let partition = PartitionId(asked.partition_id);
+    let to = NodeId(asked.to_node_id);
+    if asked.local_only {
+        call.here(TransferLeader { partition, to }).await?;
+    } else {
+        call.client().transfer_leader(partition, to).await.map_err(client_failed)?;
+    }
+    Ok(v1::TransferLeaderResponse {})
+}
+
+async fn change_replicas(
+    call: Call,
+    asked: v1::ChangeReplicasRequest,
+) -> Result<v1::ChangeReplicasResponse, Status> {
+    let change = ClusterChange::Replicas {
+        partition: PartitionId(asked.partition_id),
+        conf: asked.conf,
+        add: asked.add_node_ids.into_iter().map(NodeId).collect(),
+        remove: asked.remove_replica_ids.into_iter().map(ReplicaId).collect(),
+    };
+    call.ask(ChangeCluster { change }, asked.local_only).await?;
+    Ok(v1::ChangeReplicasResponse {})
+}
+
+async fn decommission(
+    call: Call,
+    asked: v1::DecommissionRequest,
+) -> Result<v1::DecommissionResponse, Status> {
+    let change = ClusterChange::Decommission(NodeId(asked.node_id));
+    call.ask(ChangeCluster { change }, asked.local_only).await?;
+    Ok(v1::DecommissionResponse {})
+}
+
+async fn remove_node(
+    call: Call,
+    asked: v1::RemoveNodeRequest,
+) -> Result<v1::RemoveNodeResponse, Status> {
+    let change = ClusterChange::Remove { node: NodeId(asked.node_id), force: asked.force };
+    call.ask(ChangeCluster { change }, asked.local_only).await?;
+    Ok(v1::RemoveNodeResponse {})
+}
+
+async fn readmit(call: Call, asked: v1::ReadmitRequest) -> Result<v1::ReadmitResponse, Status> {
+    call.ask(Readmit { addr: asked.addr }, asked.local_only).await?;
+    Ok(v1::ReadmitResponse {})
+}
+
+async fn readmissions(
+    call: Call,
+    asked: v1::ReadmissionsRequest,
+) -> Result<v1::ReadmissionsResponse, Status> {
+    Ok(v1::ReadmissionsResponse { addrs: call.ask(ListReadmissions, asked.local_only).await? })
+}
+
+async fn replication(
+    call: Call,
+    asked: v1::ReplicationRequest,
+) -> Result<v1::ReplicationResponse, Status> {
+    let factors = call.ask(GetReplication, asked.local_only).await?;
+    let namespaces = factors.namespaces.into_iter().map(|(id, replicas)| (id.0, replicas));
+    Ok(v1::ReplicationResponse { replicas: factors.cluster, namespaces: namespaces.collect() })
+}
+
+async fn set_replicas(
+    call: Call,
+    asked: v1::SetReplicasRequest,
+) -> Result<v1::SetReplicasResponse, Status> {
+    let v1::SetReplicasRequest { replicas, namespace, inherit, local_only } = asked;
+    if inherit && replicas != 0 {
+        return Err(failed(Reject::invalid(
+            "the request has both replicas and inherit; give one of them",
+        )));
+    }
+
+    let namespace = (!namespace.is_empty()).then_some(namespace);
+    let replicas = (!inherit).then_some(replicas);
+    call.ask(SetReplicas { namespace, replicas }, local_only).await?;
+    Ok(v1::SetReplicasResponse {})
+}

@@ -2,7 +2,7 @@
 //! request metadata, and checks the permission that the method requires. Access to keys is
 //! authorized later, where a replica is read or written (`local`).
 //!
-//! **Invariant:** a method without a row in [`METHODS`] is not served.
+//! **Invariant:** a method that is not among the [`rows`] is not served.
 
 mod reauthorized;
 
@@ -23,15 +23,20 @@ use tonic::codegen::Service;
 use tonic::metadata::MetadataMap;
 
 use self::reauthorized::Reauthorized;
-use super::diagnostics::{self, Explain};
+use super::access::Access;
+use super::cluster::Cluster;
+use super::diagnostics::Diagnostics;
+use super::explain::{self, Explain};
+use super::leases::Leases;
+use super::namespaces::Namespaces;
+use super::partitioning::Partitioning;
 use super::routes::Routes;
+use super::table::{self, PACKAGE, Table as _};
 use crate::state::origin::Origin;
 use crate::state::this_node::ThisNode;
 use crate::transport::KEEP_ALIVE;
 
-const PACKAGE: &str = "/kontiki.v1.";
-
-/// The methods of the `kontiki.v1` package and the permission that each requires, most frequent
+/// The methods of the generated services and the permission that each requires, most frequent
 /// first.
 const METHODS: &[(&str, Need<'static>)] = &[
     ("Kv/Get", Need::Known),
@@ -52,10 +57,6 @@ const METHODS: &[(&str, Need<'static>)] = &[
     ("Kv/Transactions", Need::Admin),
     ("Watch/Stream", Need::Known),
     ("Watch/Partitions", Need::Map),
-    ("Leases/Renew", Need::Known),
-    ("Leases/List", Need::Known),
-    ("Leases/Lifetimes", Need::Known),
-    ("Leases/Ttl", Need::Known),
     ("Peer/Ping", Need::Node),
     ("Peer/Append", Need::Node),
     ("Peer/Converse", Need::Node),
@@ -63,40 +64,22 @@ const METHODS: &[(&str, Need<'static>)] = &[
     ("Peer/OpenReplica", Need::Node),
     ("Peer/Rules", Need::Node),
     ("Peer/Record", Need::Node),
-    ("Cluster/Partitions", Need::Map),
-    ("Cluster/Status", Need::Observe),
-    ("Cluster/Nodes", Need::Observe),
-    ("Cluster/Join", Need::Node),
-    ("Cluster/TransferLeader", Need::Admin),
-    ("Cluster/ChangeReplicas", Need::Admin),
-    ("Cluster/Decommission", Need::Admin),
-    ("Cluster/RemoveNode", Need::Admin),
-    ("Cluster/Readmit", Need::Admin),
-    ("Cluster/Readmissions", Need::Map),
-    ("Cluster/Replication", Need::Observe),
-    ("Cluster/SetReplicas", Need::Admin),
-    ("Diagnostics/Problems", Need::Observe),
-    ("Diagnostics/SlowCalls", Need::Observe),
-    ("Diagnostics/CheckSpan", Need::Admin),
-    ("Diagnostics/CheckPage", Need::Node),
-    ("Partitioning/Report", Need::Observe),
-    ("Partitioning/Settings", Need::Observe),
-    ("Partitioning/Split", Need::Admin),
-    ("Partitioning/Merge", Need::Admin),
-    ("Partitioning/Step", Need::Node),
-    ("Namespaces/Usage", Need::Node),
-    ("Namespaces/List", Need::Known),
-    ("Namespaces/Change", Need::Admin),
-    ("Access/Users", Need::Known),
-    ("Access/Change", Need::Known),
-    ("Access/AwaitRules", Need::Known),
-    ("Access/CheckWrite", Need::Known),
-    ("Access/Refusals", Need::Admin),
-    ("Access/RevokedKeys", Need::Admin),
-    ("Access/Audit", Need::Admin),
-    ("Access/Logins", Need::Known),
-    ("Access/ChangeLogins", Need::Admin),
 ];
+
+/// The methods of the other services.
+const TABLES: &[&[table::Method]] = &[
+    Leases::METHODS,
+    Cluster::METHODS,
+    Diagnostics::METHODS,
+    Partitioning::METHODS,
+    Namespaces::METHODS,
+    Access::METHODS,
+];
+
+/// Returns each method of the `kontiki.v1` package, with the permission that it requires.
+fn rows() -> impl Iterator<Item = &'static (&'static str, Need<'static>)> {
+    METHODS.iter().chain(TABLES.iter().copied().flatten().map(|method| &method.row))
+}
 
 /// The services that need no authorization.
 const PUBLIC: [&str; 3] = [
@@ -179,7 +162,7 @@ impl Gate {
         };
 
         let span = kontiki_observe::may_trace()
-            .then(|| diagnostics::span_of(method, diagnostics::traceparent(request.headers())));
+            .then(|| explain::span_of(method, explain::traceparent(request.headers())));
 
         // The frequent calls are spared this cost, because `local` authorizes each of them when it
         // runs.
@@ -196,7 +179,7 @@ impl Gate {
 
         match span.filter(|span| !span.is_disabled()) {
             None if explain == Explain::Nothing => Either::Left(self.routes.call(request)),
-            span => Either::Right(diagnostics::observed(
+            span => Either::Right(explain::observed(
                 self.routes.call(request),
                 span.unwrap_or_else(tracing::Span::none),
                 explain,
@@ -251,9 +234,8 @@ impl Service<Request<Body>> for Gate {
             return refuse(Status::permission_denied(browser::OTHER_ORIGIN));
         }
         let path = request.uri().path();
-        let Some(&row) = path
-            .strip_prefix(PACKAGE)
-            .and_then(|name| METHODS.iter().find(|(method, _)| *method == name))
+        let Some(&row) =
+            path.strip_prefix(PACKAGE).and_then(|name| rows().find(|(method, _)| *method == name))
         else {
             let is_public = PUBLIC.iter().any(|service| path.starts_with(service));
             return if is_public {
@@ -293,7 +275,7 @@ mod tests {
                 service.method.iter().map(|method| format!("{}/{}", service.name(), method.name()))
             })
             .collect();
-        let mut rows: Vec<_> = METHODS.iter().map(|(method, _)| *method).collect();
+        let mut rows: Vec<_> = rows().map(|(method, _)| *method).collect();
         methods.sort();
         rows.sort_unstable();
         assert_eq!(methods, rows);

@@ -15,13 +15,7 @@ use kontiki_client::Client;
 use kontiki_client::dial::Io;
 use kontiki_client::rpc::{Http2, KeepAlive, Monitored};
 use kontiki_proto::FILE_DESCRIPTOR_SET;
-use kontiki_proto::v1::access_server::AccessServer;
-use kontiki_proto::v1::cluster_server::ClusterServer;
-use kontiki_proto::v1::diagnostics_server::DiagnosticsServer;
 use kontiki_proto::v1::kv_server::KvServer;
-use kontiki_proto::v1::leases_server::LeasesServer;
-use kontiki_proto::v1::namespaces_server::NamespacesServer;
-use kontiki_proto::v1::partitioning_server::PartitioningServer;
 use kontiki_proto::v1::peer_server::PeerServer;
 use kontiki_proto::v1::pinned_server::PinnedServer;
 use kontiki_proto::v1::watch_server::WatchServer;
@@ -39,7 +33,14 @@ use tonic::codegen::Service as _;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
+use super::access::Access;
+use super::cluster::Cluster;
+use super::diagnostics::Diagnostics;
+use super::leases::Leases;
+use super::namespaces::Namespaces;
+use super::partitioning::Partitioning;
 use super::routes::Routes;
+use super::table::TableServer;
 use crate::local::Local;
 use crate::services::{
     Gate, KvService, NodeService, PeerService, Relay, only_this_cluster, only_this_founded_cluster,
@@ -100,20 +101,18 @@ impl Services {
             .max_decoding_message_size(LOG_RECORD_BYTES_MAX);
         let pinned = Relay::new(pinned, &this, &peers);
         let service = NodeService { local, client };
-        let access = Relay::new(AccessServer::new(service.clone()), &this, &peers);
-        let partitioning = Relay::new(PartitioningServer::new(service.clone()), &this, &peers);
+        let access = Relay::new(TableServer::new(Access, &service), &this, &peers);
+        let partitioning = Relay::new(TableServer::new(Partitioning, &service), &this, &peers);
 
         let watch = WatchServer::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let watch = Relay::new(watch, &this, &peers);
-        let leases = Relay::new(LeasesServer::new(service.clone()), &this, &peers);
-        let namespaces = Relay::new(NamespacesServer::new(service.clone()), &this, &peers);
-        let cluster = ClusterServer::new(service.clone())
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        let leases = Relay::new(TableServer::new(Leases, &service), &this, &peers);
+        let namespaces = Relay::new(TableServer::new(Namespaces, &service), &this, &peers);
+        let cluster = TableServer::new(Cluster, &service);
 
         let kv = Relay::new(kv, &this, &peers);
         let cluster = Relay::new(cluster, &this, &peers);
-        let diagnostics = Relay::new(DiagnosticsServer::new(service), &this, &peers);
+        let diagnostics = Relay::new(TableServer::new(Diagnostics, &service), &this, &peers);
         let peer = PeerServer::new(PeerService { this: this.clone(), peers })
             .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);

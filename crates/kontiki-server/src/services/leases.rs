@@ -1,151 +1,92 @@
-//! `kontiki.v1.Leases`: renews and lists leases.
-
-use std::time::Duration;
+//! `kontiki.v1.Leases`: renews and lists leases, and reads when keys expire.
 
 use kontiki_client::Client;
-use kontiki_client::rpc::EndpointExt as _;
 use kontiki_client::rpc::request::{GetTtl, ListLeases, ListLifetimes, RenewLeases};
 use kontiki_proto::convert::Space;
-use kontiki_proto::v1::leases_server::Leases;
 use kontiki_proto::{convert, v1};
+use kontiki_types::access::Need;
 use kontiki_types::lease::{LeaseId, Listing};
-use kontiki_types::{Error, Version, limits};
-use tonic::{Request, Response, Status};
+use kontiki_types::{Version, limits};
+use tokio::sync::OwnedSemaphorePermit;
+use tonic::Status;
 
-use super::implement::implement;
-use super::{NodeService, client_failed, counted, failed, forwarding, space_of};
-use crate::local::Local;
+use super::table::{Call, Method, Table};
+use super::{client_failed, failed, space_of};
 
-impl NodeService {
-    /// Makes a call through the node's own client, with the caller's timeout and permissions.
-    async fn forward<T>(
-        &self,
-        local: &Local,
-        space: Space,
-        time: Duration,
-        call: impl AsyncFnOnce(Client) -> Result<T, Error>,
-    ) -> Result<T, Status> {
-        let _place = local.this().admission.forward().map_err(failed)?;
-        call(forwarding(&self.client, local).rpc().in_namespace(space.id()).with_timeout(time))
-            .await
-            .map_err(client_failed)
-    }
+#[derive(Clone)]
+pub(super) struct Leases;
+
+impl Table for Leases {
+    const NAME: &'static str = "kontiki.v1.Leases";
+    const METHODS: &'static [Method] = &[
+        Method::new("Leases/Renew", Need::Known, |call| call.unary(renew)),
+        Method::new("Leases/List", Need::Known, |call| call.unary(list)),
+        Method::new("Leases/Lifetimes", Need::Known, |call| call.unary(lifetimes)),
+        Method::new("Leases/Ttl", Need::Known, |call| call.unary(ttl)),
+    ];
 }
 
-implement!(
-    #[async_trait]
-    impl Leases for NodeService {
-        async fn renew(
-            &self,
-            request: Request<v1::RenewRequest>,
-        ) -> Result<Response<v1::RenewResponse>, Status> {
-            let (local, time, mut asked) = self.open(request);
-            let ttls = async {
-                limits::at_most(
-                    "leases of one renewal",
-                    asked.leases.len(),
-                    limits::LEASE_CALL_MAX,
-                )
-                .map_err(failed)?;
-                let space = space_of(&local, &mut asked).map_err(failed)?;
-                let leases: Vec<_> = asked
-                    .leases
-                    .into_iter()
-                    .map(|lease| convert::lease::lease_ref_in(space, lease))
-                    .collect();
-                match asked.route.map(convert::route_from) {
-                    Some(route) => {
-                        let request = RenewLeases { route, leases, only_look: asked.only_look };
-                        local.send(request, time).await.map_err(failed)
-                    }
-                    None => {
-                        self.forward(&local, space, time, async move |client| {
-                            client.rpc().renew_leases(&leases, asked.only_look).await
-                        })
-                        .await
-                    }
-                }
-            };
-            counted(
-                &self.local,
-                "Leases/Renew",
-                ttls.await.map(|ttl_ms| v1::RenewResponse { ttl_ms }),
-            )
-        }
+/// Returns the client that forwards a call without a route, and that call's admission slot.
+fn forward(call: &Call, space: Space) -> Result<(Client, OwnedSemaphorePermit), Status> {
+    let place = call.local.this().admission.forward().map_err(failed)?;
+    Ok((call.client().rpc().in_namespace(space.id()), place))
+}
 
-        async fn list(
-            &self,
-            request: Request<v1::ListLeasesRequest>,
-        ) -> Result<Response<v1::ListLeasesResponse>, Status> {
-            let (local, time, mut asked) = self.open(request);
-            let listing = asked.which.map_or(Listing::From(LeaseId(0)), Into::into);
-            let page = match (space_of(&local, &mut asked), asked.route.map(convert::route_from)) {
-                (Err(error), _) => Err(failed(error)),
-                (Ok(space), Some(route)) => {
-                    let request = ListLeases { route, namespace: space.id(), listing };
-                    local.send(request, time).await.map_err(failed)
-                }
-                (Ok(space), None) => {
-                    self.forward(&local, space, time, async move |client| {
-                        client.list_leases(listing).await
-                    })
-                    .await
-                }
-            };
-            counted(
-                &self.local,
-                "Leases/List",
-                page.map(|page| v1::ListLeasesResponse {
-                    leases: page.into_iter().map(Into::into).collect(),
-                }),
-            )
-        }
+async fn renew(call: Call, mut asked: v1::RenewRequest) -> Result<v1::RenewResponse, Status> {
+    limits::at_most("leases of one renewal", asked.leases.len(), limits::LEASE_CALL_MAX)
+        .map_err(failed)?;
+    let space = space_of(&call.local, &mut asked).map_err(failed)?;
+    let v1::RenewRequest { leases, only_look, route, .. } = asked;
+    let leases: Vec<_> =
+        leases.into_iter().map(|lease| convert::lease::lease_ref_in(space, lease)).collect();
 
-        async fn ttl(
-            &self,
-            request: Request<v1::TtlRequest>,
-        ) -> Result<Response<v1::TtlResponse>, Status> {
-            let (local, time, mut asked) = self.open(request);
-            let ttl = match (space_of(&local, &mut asked), asked.route.map(convert::route_from)) {
-                (Err(error), _) => Err(failed(error)),
-                (Ok(space), Some(route)) => local
-                    .send(GetTtl { route, key: space.key(&asked.key) }, time)
-                    .await
-                    .map_err(failed),
-                (Ok(space), None) => {
-                    self.forward(&local, space, time, async move |client| {
-                        client.ttl(asked.key).await
-                    })
-                    .await
-                }
-            };
-            counted(&self.local, "Leases/Ttl", ttl.map(Into::into))
-        }
+    let ttl_ms = if let Some(route) = route.map(convert::route_from) {
+        call.here(RenewLeases { route, leases, only_look }).await?
+    } else {
+        let (client, _place) = forward(&call, space)?;
+        client.rpc().renew_leases(&leases, only_look).await.map_err(client_failed)?
+    };
+    Ok(v1::RenewResponse { ttl_ms })
+}
 
-        async fn lifetimes(
-            &self,
-            request: Request<v1::LifetimesRequest>,
-        ) -> Result<Response<v1::LifetimesResponse>, Status> {
-            let (local, time, mut asked) = self.open(request);
-            let space = space_of(&local, &mut asked);
-            let v1::LifetimesRequest { start, end, version, route, .. } = asked;
-            let page = match (space, route.map(convert::route_from)) {
-                (Err(error), _) => Err(failed(error)),
-                (Ok(space), Some(route)) => {
-                    let range = space.range(&start, &end);
-                    local
-                        .send(ListLifetimes { route, range, at: Version(version) }, time)
-                        .await
-                        .map_err(failed)
-                }
-                (Ok(space), None) => {
-                    let page = async move |client: Client| {
-                        client.rpc().lifetimes_page(&start, &end, Version(version)).await
-                    };
-                    self.forward(&local, space, time, page).await
-                }
-            };
-            counted(&self.local, "Leases/Lifetimes", page.map(Into::into))
-        }
-    }
-);
+async fn list(
+    call: Call,
+    mut asked: v1::ListLeasesRequest,
+) -> Result<v1::ListLeasesResponse, Status> {
+    let space = space_of(&call.local, &mut asked).map_err(failed)?;
+    let listing = asked.which.map_or(Listing::From(LeaseId(0)), Into::into);
+    let page = if let Some(route) = asked.route.map(convert::route_from) {
+        call.here(ListLeases { route, namespace: space.id(), listing }).await?
+    } else {
+        let (client, _place) = forward(&call, space)?;
+        client.list_leases(listing).await.map_err(client_failed)?
+    };
+    Ok(v1::ListLeasesResponse { leases: page.into_iter().map(Into::into).collect() })
+}
+
+async fn lifetimes(
+    call: Call,
+    mut asked: v1::LifetimesRequest,
+) -> Result<v1::LifetimesResponse, Status> {
+    let space = space_of(&call.local, &mut asked).map_err(failed)?;
+    let v1::LifetimesRequest { start, end, version, route, .. } = asked;
+    let at = Version(version);
+    let page = if let Some(route) = route.map(convert::route_from) {
+        call.here(ListLifetimes { route, range: space.range(&start, &end), at }).await?
+    } else {
+        let (client, _place) = forward(&call, space)?;
+        client.rpc().lifetimes_page(&start, &end, at).await.map_err(client_failed)?
+    };
+    Ok(page.into())
+}
+
+async fn ttl(call: Call, mut asked: v1::TtlRequest) -> Result<v1::TtlResponse, Status> {
+    let space = space_of(&call.local, &mut asked).map_err(failed)?;
+    let ttl = if let Some(route) = asked.route.map(convert::route_from) {
+        call.here(GetTtl { route, key: space.key(&asked.key) }).await?
+    } else {
+        let (client, _place) = forward(&call, space)?;
+        client.ttl(asked.key).await.map_err(client_failed)?
+    };
+    Ok(ttl.into())
+}

@@ -7,6 +7,7 @@ mod cluster;
 mod diagnostics;
 #[cfg(feature = "etcd")]
 pub(crate) mod etcd;
+mod explain;
 mod gate;
 pub(crate) mod grpc;
 mod held;
@@ -20,13 +21,13 @@ mod partitioning;
 mod peer;
 mod relay;
 mod routes;
+mod table;
 mod watch;
 
 use std::time::Duration;
 
 use kontiki_client::Client;
-use kontiki_client::rpc::EndpointExt as _;
-use kontiki_client::rpc::request::TypedRequest;
+
 use kontiki_proto::convert::Space;
 use kontiki_proto::convert::namespace::Namespaced;
 use kontiki_proto::{ATTEMPT_METADATA, CLUSTER_METADATA, error};
@@ -45,40 +46,13 @@ use crate::local::Local;
 use crate::state::origin::{Link, Origin};
 use crate::state::this_node::ThisNode;
 
-/// Implements every service but `Kv`, `Pinned` and `Peer`, each in its own file. Cheap to clone.
+/// What every service but `Kv`, `Pinned` and `Peer` works with. Cheap to clone.
 #[derive(Clone)]
 struct NodeService {
     /// Serves the calls that this node can answer.
     local: Local,
     /// Sends the calls that need another node.
     client: Client,
-}
-
-impl NodeService {
-    /// Returns the local endpoint for a request's caller, the request's timeout, and its message.
-    fn open<T>(&self, request: Request<T>) -> (Local, Duration, T) {
-        (
-            self.local.called_from(origin(request.extensions())),
-            time_for(&request),
-            request.into_inner(),
-        )
-    }
-
-    /// Serves a request on this node if it is `local_only`, and otherwise sends it to its
-    /// destination on the caller's behalf.
-    async fn ask<R: TypedRequest>(
-        &self,
-        local: &Local,
-        request: R,
-        local_only: bool,
-        time: Duration,
-    ) -> Result<R::Reply, Status> {
-        if local_only {
-            local.send(request, time).await.map_err(failed)
-        } else {
-            administering(&self.client, local, time).rpc().send(request).await.map_err(failed)
-        }
-    }
 }
 
 /// Converts the error of an endpoint, or a rejection, into a gRPC status.
@@ -165,12 +139,6 @@ fn names_caller(this: &ThisNode, origin: &Origin) -> bool {
 /// requiring authentication meanwhile.
 fn forwarding(client: &Client, local: &Local) -> Client {
     client.rpc().on_behalf(local.this().authorizer.forwarded(local.origin()))
-}
-
-/// Returns the node's client for an administrative call on behalf of `local`'s caller, who appears
-/// in the audit row.
-fn administering(client: &Client, local: &Local, time: Duration) -> Client {
-    forwarding(&client.with_timeout(time), local)
 }
 
 /// Rejects calls addressed to another cluster, before anything else is checked.

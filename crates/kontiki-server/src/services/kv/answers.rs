@@ -41,7 +41,7 @@ use tracing::Instrument as _;
 
 use super::{KvService, failed};
 use crate::services::metered::{Arrival, Calls};
-use crate::services::{diagnostics, time_within};
+use crate::services::{explain, time_within};
 
 /// The maximum size of one response: the maximum message size minus the framing.
 const CARRIED_BYTES_MAX: usize = ANSWER_BYTES_MAX - 64;
@@ -220,7 +220,7 @@ impl Work {
         let time = time_within(stated).saturating_sub(self.requests.read_at().elapsed());
         let traceparent = Some(traceparent.as_str()).filter(|text| !text.is_empty());
         let span = kontiki_observe::may_trace()
-            .then(|| diagnostics::span_of(method_of(request.as_ref()), traceparent));
+            .then(|| explain::span_of(method_of(request.as_ref()), traceparent));
         let call = Box::pin(async move {
             let result = service.answer(request, time).await;
             drop(counted);

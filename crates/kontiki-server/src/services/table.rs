@@ -1,0 +1,215 @@
+//! Serves the gRPC services whose calls are rare. Each is a table with one row for each method: its
+//! name, the permission that it requires, and its function.
+//!
+//! All methods share one codec for encoded messages, because tonic's generated server compiles a
+//! whole transport for each.
+
+use std::convert::Infallible;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures::future::{BoxFuture, ready};
+use futures::stream::{self, BoxStream};
+use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _, TryStreamExt as _};
+use kontiki_client::Client;
+use kontiki_client::rpc::EndpointExt as _;
+use kontiki_client::rpc::request::TypedRequest;
+use kontiki_proto::codec::{Encoded, Message};
+use kontiki_types::Bytes;
+use kontiki_types::access::Need;
+use tonic::body::Body;
+use tonic::codegen::Service;
+use tonic::server::{Grpc, NamedService, ServerStreamingService};
+use tonic::{Request, Response, Status};
+
+use super::{NodeService, failed, forwarding, origin, time_for};
+use crate::local::Local;
+
+/// What precedes the name of a method in its path.
+pub(super) const PACKAGE: &str = "/kontiki.v1.";
+
+type Messages = BoxStream<'static, Result<Bytes, Status>>;
+type Served = BoxFuture<'static, Result<Response<Messages>, Status>>;
+
+/// A gRPC service.
+pub(super) trait Table: Clone {
+    const NAME: &'static str;
+    const METHODS: &'static [Method];
+    /// The limit for requests and responses, unless tonic's defaults apply.
+    const MESSAGE_BYTES_MAX: Option<usize> = None;
+}
+
+pub(super) struct Method {
+    /// The method's name, and the permission that the gate requires for it.
+    pub(super) row: (&'static str, Need<'static>),
+    serve: fn(Call) -> Served,
+}
+
+impl Method {
+    pub(super) const fn new(
+        name: &'static str,
+        need: Need<'static>,
+        serve: fn(Call) -> Served,
+    ) -> Self {
+        Self { row: (name, need), serve }
+    }
+}
+
+/// One call of a method.
+pub(super) struct Call {
+    /// This node, as the caller may use it.
+    pub(super) local: Local,
+    pub(super) time: Duration,
+    client: Client,
+    message: Bytes,
+}
+
+impl Call {
+    /// Serves a request on this node.
+    pub(super) async fn here<R: TypedRequest>(&self, request: R) -> Result<R::Reply, Status> {
+        self.local.send(request, self.time).await.map_err(failed)
+    }
+
+    /// Serves a request on this node if it is `local_only`, and otherwise sends it to its
+    /// destination.
+    pub(super) async fn ask<R: TypedRequest>(
+        &self,
+        request: R,
+        local_only: bool,
+    ) -> Result<R::Reply, Status> {
+        if local_only {
+            return self.here(request).await;
+        }
+        self.client().rpc().send(request).await.map_err(failed)
+    }
+
+    /// Returns the node's own client, with the caller's timeout and permissions.
+    pub(super) fn client(&self) -> Client {
+        forwarding(&self.client.with_timeout(self.time), &self.local)
+    }
+
+    /// Serves a method that responds with one message.
+    pub(super) fn unary<M, T, F>(self, serve: fn(Self, M) -> F) -> Served
+    where
+        M: Message + Default,
+        T: Message,
+        F: Future<Output = Result<T, Status>> + Send + 'static,
+    {
+        self.decoded(|call, message| {
+            serve(call, message).map_ok(|reply| Response::new(only(&reply))).boxed()
+        })
+    }
+
+    /// Like [`Call::unary`], for a response that has metadata.
+    pub(super) fn unary_with_metadata<M, T, F>(self, serve: fn(Self, M) -> F) -> Served
+    where
+        M: Message + Default,
+        T: Message,
+        F: Future<Output = Result<Response<T>, Status>> + Send + 'static,
+    {
+        self.decoded(|call, message| {
+            serve(call, message).map_ok(|response| response.map(|reply| only(&reply))).boxed()
+        })
+    }
+
+    /// Serves a method that responds with a stream.
+    pub(super) fn streaming<M, T, F>(self, serve: fn(Self, M) -> F) -> Served
+    where
+        M: Message + Default,
+        T: Message + 'static,
+        F: Future<Output = Result<BoxStream<'static, Result<T, Status>>, Status>> + Send + 'static,
+    {
+        self.decoded(|call, message| {
+            let items = serve(call, message);
+            Box::pin(
+                async move { Ok(Response::new(items.await?.map_ok(|item| encode(&item)).boxed())) },
+            )
+        })
+    }
+
+    fn decoded<M: Message + Default>(mut self, serve: impl FnOnce(Self, M) -> Served) -> Served {
+        match M::decode(std::mem::take(&mut self.message)) {
+            Ok(message) => serve(self, message),
+            Err(error) => ready(Err(Status::internal(error.to_string()))).boxed(),
+        }
+    }
+}
+
+fn encode(message: &impl Message) -> Bytes {
+    message.encode_to_vec().into()
+}
+
+/// Returns the stream of a unary response. On the wire, gRPC does not tell the two apart.
+fn only(message: &impl Message) -> Messages {
+    stream::once(ready(Ok(encode(message)))).boxed()
+}
+
+/// Serves the methods of a table.
+#[derive(Clone)]
+pub(super) struct TableServer<T> {
+    node: NodeService,
+    _table: T,
+}
+
+impl<T: Table> TableServer<T> {
+    pub(super) fn new(table: T, node: &NodeService) -> Self {
+        Self { node: node.clone(), _table: table }
+    }
+}
+
+impl<T: Table> NamedService for TableServer<T> {
+    const NAME: &'static str = T::NAME;
+}
+
+impl<T: Table> Service<http::Request<Body>> for TableServer<T> {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        serve(self.node.clone(), T::METHODS, T::MESSAGE_BYTES_MAX, request).map(Ok).boxed()
+    }
+}
+
+async fn serve(
+    node: NodeService,
+    methods: &'static [Method],
+    bytes_max: Option<usize>,
+    request: http::Request<Body>,
+) -> http::Response<Body> {
+    let name = request.uri().path().strip_prefix(PACKAGE);
+    let Some(method) = methods.iter().find(|method| Some(method.row.0) == name) else {
+        return Status::unimplemented("").into_http();
+    };
+    let mut grpc = Grpc::new(Encoded).apply_max_message_size_config(bytes_max, bytes_max);
+    grpc.server_streaming(Handler { node, method }, request).await
+}
+
+/// Calls a method's function, and counts the result in the metrics.
+struct Handler {
+    node: NodeService,
+    method: &'static Method,
+}
+
+impl ServerStreamingService<Bytes> for Handler {
+    type Response = Bytes;
+    type ResponseStream = Messages;
+    type Future = Served;
+
+    fn call(&mut self, request: Request<Bytes>) -> Served {
+        let Method { row: (name, _), serve } = self.method;
+        let name = *name;
+        let this = self.node.local.this().clone();
+        let served = serve(Call {
+            local: self.node.local.called_from(origin(request.extensions())),
+            time: time_for(&request),
+            client: self.node.client.clone(),
+            message: request.into_inner(),
+        });
+        served.inspect(move |result| this.metrics.grpc(name, result)).boxed()
+    }
+}
