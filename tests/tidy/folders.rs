@@ -45,8 +45,8 @@ const FOLDERS: &[(&str, &[&str])] = &[
     (
         "kontiki-client",
         &[
-            "admin", "error", "rpc", "client", "remote", "router", "places", "endpoint", "dial",
-            "options",
+            "admin", "error", "rpc", "toolkit", "client", "remote", "router", "places", "endpoint",
+            "dial", "options",
         ],
     ),
     (

@@ -44,6 +44,7 @@ mod public_error;
 mod quorum;
 pub(crate) mod rpc;
 mod seeds;
+pub(crate) mod toolkit;
 pub(crate) mod tuple;
 mod two_phase;
 

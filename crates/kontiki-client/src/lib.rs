@@ -44,7 +44,7 @@
 //! Each folder depends only on those below it:
 //!
 //! ```text
-//!   admin  error  rpc    re-export what operators, error handlers and nodes use
+//!   admin  error  rpc  toolkit    re-export what operators, error handlers, nodes and recipes use
 //!   client/      user keys, public errors, token; scans, changes, watches, leases, operator calls
 //!   remote/      an endpoint over gRPC: connection, shared stream, circuit breaker      (the local endpoint is in kontiki-server)
 //!   router/      locate (map_cache) -> choose (leaders, replicas) -> send -> retry -> again
@@ -67,6 +67,7 @@ mod places;
 mod remote;
 mod router;
 pub mod rpc;
+pub mod toolkit;
 
 pub use client::batch::{Fence, WriteBatch};
 pub use client::key::{Key, copied};

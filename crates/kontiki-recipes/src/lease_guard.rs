@@ -2,6 +2,7 @@
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
+use kontiki_client::toolkit::outside_transactions;
 use kontiki_client::{Client, Lease, Seen, WriteBatch};
 use kontiki_types::{Error, OpResult, WriteReply};
 use tokio::runtime::Handle;
@@ -28,7 +29,7 @@ impl LeaseGuard {
         let client = client.clone();
         // The guard undoes this write, so the closure of a transaction may make it.
         let granting = async move { client.write_with(first, None).await };
-        let granting = Client::outside_transactions(granting).boxed().shared();
+        let granting = outside_transactions(granting).boxed().shared();
         let mut guard = Self { lease, granting: Some(granting.clone()), is_over: false };
         let written = granting.await;
         guard.granting = None;
@@ -46,8 +47,8 @@ impl LeaseGuard {
     /// began, as far as that is known.
     pub(crate) async fn end_with(mut self, client: &Client, key: &[u8]) -> Result<bool, Error> {
         let was_valid = !self.lease.is_in_doubt();
-        let batch = WriteBatch::new().delete(key).end(self.lease.id(), &self.lease.at());
-        let ended = Client::outside_transactions(client.write(batch)).boxed().await;
+        let batch = WriteBatch::new().delete(key).end_lease(self.lease.id(), &self.lease.at());
+        let ended = outside_transactions(client.write(batch)).boxed().await;
         self.is_over = true;
 
         // A call that an outage has delayed finds no key, although it began in time.

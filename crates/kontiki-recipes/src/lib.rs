@@ -1,6 +1,6 @@
 //! Typed tables, locks, leader election, a service registry, configuration and a job queue, built
-//! on the public API of the Kontiki client. `docs/develop/recipes.md` lists their keys, and
-//! `examples/shop` uses four of them together.
+//! on the Kontiki client's API and its module `toolkit`. `docs/develop/recipes.md` lists their
+//! keys, and `examples/shop` uses four of them together.
 //!
 //! | Recipe | Provides |
 //! |---|---|

@@ -81,6 +81,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _};
+use kontiki_client::toolkit::TransactionExt as _;
 use kontiki_client::{Client, DecodeKey, EncodeKey, Key, Transaction, WatchOptions};
 use kontiki_types::counter::Increment;
 use kontiki_types::{Error, Row, Version};

@@ -107,13 +107,6 @@ impl WriteBatch {
         self.condition(Condition::Unchanged { start, end, since })
     }
 
-    /// Creates a write that changes no key, and only advances the clock of the partition that
-    /// contains `start`. Its single condition always holds.
-    #[doc(hidden)]
-    pub fn moving_clock_at(start: &[u8]) -> Self {
-        Self::new().if_version_below(if start.is_empty() { &[0][..] } else { start }, Version::MAX)
-    }
-
     /// Adds the condition that a lock, or another fence, is still held.
     #[doc(alias = "fencing_token", alias = "is_owner")]
     pub fn guard(self, held: &impl Fence) -> Self {
@@ -230,8 +223,8 @@ impl WriteBatch {
         self.op(Op::Grant { lease: lease.id(), at: stored(lease.at()), ttl_ms })
     }
 
-    #[doc(hidden)]
-    pub fn end(self, lease: LeaseId, at: &[u8]) -> Self {
+    /// Revokes a lease, given its id and home key, and deletes its keys.
+    pub fn end_lease(self, lease: LeaseId, at: &[u8]) -> Self {
         self.op(Op::End { lease, at: stored(at) })
     }
 

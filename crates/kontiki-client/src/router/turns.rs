@@ -89,14 +89,14 @@ pub(crate) struct Turns {
 
 #[derive(Default)]
 struct State {
-    held: Vec<Held>,
+    held: Vec<Granted>,
     /// The number of keys in the current read, which may have a get in each of several partitions.
     batch_len: usize,
     waited: Duration,
 }
 
 /// The turns that one read has taken.
-struct Held {
+struct Granted {
     endpoint: Arc<dyn Endpoint>,
     route: Route,
     keys: Vec<Bytes>,
@@ -212,7 +212,7 @@ impl Turns {
             let held = held.iter().filter_map(|at| keys.get(*at as usize));
             let keys: Vec<_> = held.filter(|key| !state.holds(key)).cloned().collect();
             if !keys.is_empty() {
-                state.held.push(Held { endpoint, route, keys });
+                state.held.push(Granted { endpoint, route, keys });
             }
             Ok(reply)
         })
@@ -228,7 +228,8 @@ impl Turns {
     /// Ends the run's turns in the background.
     pub(crate) fn end(&self) {
         let held = std::mem::take(&mut self.state.lock().held);
-        for Held { endpoint, route, keys } in held.into_iter().filter(|held| !held.keys.is_empty())
+        for Granted { endpoint, route, keys } in
+            held.into_iter().filter(|held| !held.keys.is_empty())
         {
             let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
             let request = EndTurns { route, keys, turn: self.request() };

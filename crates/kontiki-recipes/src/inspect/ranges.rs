@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use kontiki_client::Client;
+use kontiki_client::toolkit::check_delete;
 use kontiki_types::{Error, ErrorKind};
 
 use super::search::{Kind, Search};
@@ -18,7 +19,7 @@ pub async fn close_indexes_in(client: &Client, start: &[u8], end: &[u8]) -> Resu
     };
     let tables: Vec<_> = found.into_iter().filter(|found| found.kind == Kind::Table).collect();
     if !tables.is_empty() {
-        client.check_delete(start, end).await?;
+        check_delete(client, start, end).await?;
     }
 
     for found in tables {

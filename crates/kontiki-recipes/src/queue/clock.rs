@@ -7,7 +7,8 @@
 
 use std::time::Duration;
 
-use kontiki_client::{Client, WriteBatch};
+use kontiki_client::Client;
+use kontiki_client::toolkit::moving_clock_at;
 use kontiki_types::{Error, Version};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -24,7 +25,7 @@ pub(super) type Reading = (Version, Instant);
 /// Returns a version from the present of a key's partition. The clock of an idle partition advances
 /// only with a write.
 pub(super) async fn read(client: &Client, key: &[u8]) -> Result<Version, Error> {
-    Ok(client.write(WriteBatch::moving_clock_at(key)).await?.version)
+    Ok(client.write(moving_clock_at(key)).await?.version)
 }
 
 /// Rounds a duration up to milliseconds.

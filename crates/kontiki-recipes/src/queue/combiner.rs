@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared, WeakShared};
+use kontiki_client::toolkit::is_in_transaction;
 use kontiki_client::{Client, WriteBatch};
 use kontiki_types::{Error, PartitionId, Version, key};
 use parking_lot::Mutex;
@@ -41,7 +42,7 @@ impl Combiner {
         size_bytes: usize,
     ) -> Result<(Version, u16), Error> {
         // A transaction refuses the writes that its closure drives, so these must be its own.
-        if !client.is_in_transaction() {
+        if !is_in_transaction(client) {
             let (writing, index) = self.join(client, key, batch.clone(), size_bytes);
             tokio::task::yield_now().await;
             match writing.await {

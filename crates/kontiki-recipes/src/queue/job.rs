@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI32};
 
 use bytes::Bytes;
+use kontiki_client::toolkit::TransactionExt as _;
 use kontiki_client::{Transaction, WriteBatch};
 use kontiki_types::{Error, NamespaceId, Reject};
 

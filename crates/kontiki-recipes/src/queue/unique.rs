@@ -8,6 +8,7 @@
 
 use bytes::Bytes;
 use futures::FutureExt as _;
+use kontiki_client::toolkit::TransactionExt as _;
 use kontiki_client::{ScanOptions, Transaction, WriteBatch};
 use kontiki_types::{Error, Reject};
 

@@ -9,6 +9,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use kontiki_client::Transaction;
+use kontiki_client::toolkit::TransactionExt as _;
 use kontiki_types::{Error, Version};
 
 use super::hints::check_not_guessing;

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _, stream};
 use kontiki_client::Transaction;
+use kontiki_client::toolkit::TransactionExt as _;
 use kontiki_types::{Error, ErrorKind, ReadLevel, Row, Version, key};
 use parking_lot::Mutex;
 

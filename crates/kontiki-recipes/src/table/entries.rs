@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kontiki_client::toolkit::TransactionExt as _;
 use kontiki_client::{Transaction, WriteBatch};
 use kontiki_types::{Error, ErrorKind, Row};
 

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kontiki_client::Transaction;
+use kontiki_client::toolkit::TransactionExt as _;
 use kontiki_types::{Error, ErrorKind, Row, Version};
 
 /// After this many consecutive puts of new rows, a put assumes that its row is new too.

@@ -9,6 +9,7 @@
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, join};
+use kontiki_client::toolkit::{TransactionExt as _, transact_guessing};
 use kontiki_client::{ScanOptions, Transaction};
 use kontiki_types::{Error, ErrorKind, Version, key, limits};
 
@@ -190,7 +191,7 @@ impl Insertion<'_> {
         let table = self.table;
         while !left.is_empty() {
             let (rows, rest) = left.split_at(left.len().min(self.rows_max));
-            let committed = table.client.transact_guessing(async |tx| {
+            let committed = transact_guessing(&table.client, async |tx| {
                 if tx.is_guessing() {
                     table.insert_guessing(tx, rows).await
                 } else {

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki_client::Transaction;
+use kontiki_client::toolkit::TransactionExt as _;
 use kontiki_types::lease::{Lifetime, Ttl};
 use kontiki_types::{Error, Version, key, limits};
 

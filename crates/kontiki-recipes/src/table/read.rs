@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _};
+use kontiki_client::toolkit::{TransactionExt as _, transact_guessing};
 use kontiki_client::{Client, ScanOptions, Transaction};
 use kontiki_types::{Error, ErrorKind, ReadLevel, Reject, Row, Version, key};
 
@@ -382,7 +383,7 @@ impl RawTable {
     ) -> BoxFuture<'a, Result<Option<Row>, Error>> {
         Box::pin(async move {
             let look_up = async |tx: &mut Transaction| self.look_up_in(tx, index, entry_key).await;
-            Ok(self.client.transact_guessing(look_up).await?.0)
+            Ok(transact_guessing(&self.client, look_up).await?.0)
         })
     }
 
@@ -393,7 +394,7 @@ impl RawTable {
         query: impl AsyncFnOnce(&mut Transaction) -> Result<Option<T>, Error> + Clone,
     ) -> Result<Option<T>, Error> {
         let has_run = &AtomicBool::new(false);
-        let result = self.client.transact_guessing(async move |tx| {
+        let result = transact_guessing(&self.client, async move |tx| {
             if has_run.swap(true, Relaxed) { Ok(None) } else { query(tx).await }
         });
         Ok(result.await?.0)

@@ -11,7 +11,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use futures::{FutureExt as _, StreamExt as _};
-use kontiki_client::{Transaction, WriteBatch};
+use kontiki_client::Transaction;
+use kontiki_client::toolkit::moving_clock_at;
 use kontiki_types::lease::{Lifetime, Ttl};
 use kontiki_types::{Error, ErrorKind, ReadLevel, Reject, Row, Version, key, limits};
 
@@ -189,7 +190,7 @@ impl Reversion<'_> {
 
         // A later write may have replaced the deadline, but the TTL began no later than the row's
         // last write.
-        let clock = client.write(WriteBatch::moving_clock_at(&row.key)).await?.version;
+        let clock = client.write(moving_clock_at(&row.key)).await?.version;
         let by_age = ttl_ms.saturating_sub(clock.ms().saturating_sub(row.version.ms()));
         let left = Duration::from_millis(then.left_ms.map_or(by_age, |left| left.min(by_age)));
         let left = match now {

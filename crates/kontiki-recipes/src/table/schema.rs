@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
+use kontiki_client::toolkit::TransactionExt as _;
 use kontiki_client::{ScanOptions, Transaction};
 use kontiki_types::{Error, ErrorKind, Level, Reject, Row, Version, key, limits};
 use serde::{Deserialize, Serialize};

@@ -21,6 +21,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use futures::future::BoxFuture;
+use kontiki_client::toolkit::TransactionExt as _;
 use kontiki_client::{Key, ScanOptions, Transaction, WriteBatch};
 use kontiki_types::{Error, ErrorKind, Reject, Row, Version, key};
 use parking_lot::Mutex;

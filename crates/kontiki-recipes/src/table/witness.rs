@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kontiki_client::toolkit::TransactionExt as _;
 use kontiki_client::{Client, Key, ScanOptions, Transaction, WriteBatch};
 use kontiki_types::{Error, ErrorKind, KeyRange, PartitionId, Row, Version, key};
 use parking_lot::Mutex;

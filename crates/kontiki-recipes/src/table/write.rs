@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use kontiki_client::toolkit::{TransactionExt as _, transact_guessing};
 use kontiki_client::{Transaction, WriteBatch};
 use kontiki_types::{Error, ErrorKind, Row, Version};
 use tokio::time::sleep;
@@ -43,7 +44,7 @@ impl RawTable {
         key: &Bytes,
         change: impl AsyncFnOnce(&mut Transaction) -> Result<T, Error> + Clone,
     ) -> Result<(T, Option<Version>), Error> {
-        let (result, version) = self.client.transact_guessing(change).await?;
+        let (result, version) = transact_guessing(&self.client, change).await?;
         if let Some(version) = version {
             self.hints.lock().note_written(key, version);
         }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_client::WriteBatch;
+use kontiki_client::toolkit::moving_clock_at;
 use kontiki_raft::Group;
 use kontiki_types::watch::Subscription;
 use kontiki_types::{Bytes, CallError, ClockKind, KeyRange, Reject, Version, key};
@@ -175,7 +175,7 @@ impl Dispatcher {
             // Ignore a failure, because the write is repeated the next time that the clock is due
             // to advance.
             let client = client.rpc().in_namespace(namespace);
-            let nothing = WriteBatch::moving_clock_at(start);
+            let nothing = moving_clock_at(start);
             tokio::spawn(async move { client.write(nothing).await.is_ok() });
         }
     }

@@ -19,6 +19,13 @@ use crate::write::{Condition, Op, Write};
 pub const DELETED_KEYS: &str =
     "keys counted so far in a range that one write deletes in one partition";
 
+/// Returns whether a smaller transaction would stay within the limit that a `Reject::TooLarge`
+/// names. Nodes of every release identify a limit only by that text, and those of a whole write say
+/// "one write".
+pub fn grows_with_transaction(what: &str) -> bool {
+    what.contains("one write") && what != DELETED_KEYS
+}
+
 /// The maximum overhead per key in a batch get's response: framing, plus the response header's
 /// entry for the key's partition.
 const BATCH_GET_FRAME_BYTES: usize = 64;

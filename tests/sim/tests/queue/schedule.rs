@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use kontiki_client::toolkit::moving_clock_at;
 use kontiki_client::{Client, ScanOptions, WriteBatch};
 use kontiki_recipes::{Job, Queue};
 use kontiki_testing::Outcome;
@@ -18,7 +19,7 @@ pub(super) type Ticks = BTreeSet<SystemTime>;
 /// due has been pushed, or is still due.
 pub(super) async fn declare(client: &Client, queue: &Queue, variant: u64) -> Outcome<Ticks> {
     let before = queue.schedules().await?.pop();
-    let now = client.write(WriteBatch::moving_clock_at(b"q/.queue/schedule/tick")).await?.version;
+    let now = client.write(moving_clock_at(b"q/.queue/schedule/tick")).await?.version;
     let zone = if variant.is_multiple_of(2) { "UTC" } else { "Asia/Kolkata" };
     queue.every(NAME, "* * * * * *", zone, format!("variant {variant}")).await?;
 

@@ -68,7 +68,7 @@ impl Client {
     /// lease existed.
     #[doc(alias = "lease_revoke", alias = "revoke_lease")]
     pub async fn end_lease(&self, id: LeaseId, at: impl AsRef<[u8]>) -> Result<bool, Error> {
-        let batch = WriteBatch::new().end(id, at.as_ref());
+        let batch = WriteBatch::new().end_lease(id, at.as_ref());
         let reply = self.write(batch).await?;
         Ok(reply.results.first() == Some(&OpResult::Deleted { existed: true }))
     }

@@ -36,14 +36,6 @@ pub(super) struct Buffer {
     pub(super) mistake: Option<&'static str>,
 }
 
-impl super::Transaction {
-    /// Returns the expiry that this transaction gives a key, if it changes that. Used by tables.
-    #[doc(hidden)]
-    pub fn written_ttl(&self, key: &[u8]) -> Option<Ttl> {
-        self.writes.ttl(&kontiki_types::key::internal(self.client.namespace, key))
-    }
-}
-
 impl Buffer {
     /// Returns the number of operations.
     pub(super) fn len(&self) -> usize {
@@ -112,7 +104,7 @@ impl Buffer {
     }
 
     /// Returns the expiry that the buffered writes give a key, or `None` if they leave it alone.
-    fn ttl(&self, key: &[u8]) -> Option<Ttl> {
+    pub(super) fn ttl(&self, key: &[u8]) -> Option<Ttl> {
         if self.plain.contains_key(key) {
             return Some(Ttl::Unlimited);
         }

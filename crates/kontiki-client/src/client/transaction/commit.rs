@@ -92,7 +92,7 @@ impl Transaction {
                 self.conflict = Some(Vec::new())
             }
             Some(Reject::TooLarge { what, actual, limit })
-                if what.contains("one write") && what != limits::DELETED_KEYS =>
+                if limits::grows_with_transaction(&what) =>
             {
                 let remedy = "split the work into several transactions, narrow or limit the \
                               queries, or read outside of the transaction";

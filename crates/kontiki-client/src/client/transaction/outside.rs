@@ -35,7 +35,7 @@ impl Scope {
 
     /// Visits the running transactions of a client, innermost first, each with whether a write is
     /// deliberate for it.
-    fn each_running(client: &Client, mut visit: impl FnMut(&Outside, bool)) {
+    pub(super) fn each_running(client: &Client, mut visit: impl FnMut(&Outside, bool)) {
         // This fails if no closure is running, which is the usual case.
         let _ = RUNNING.try_with(|first| {
             let mut scope = first;
@@ -101,22 +101,6 @@ impl Outside {
 }
 
 impl Client {
-    /// Returns whether the caller is the closure of one of this client's transactions, whose writes
-    /// are checked. Used by queues.
-    #[doc(hidden)]
-    pub fn is_in_transaction(&self) -> bool {
-        let mut is_running = false;
-        Scope::each_running(self, |_, _| is_running = true);
-        is_running
-    }
-
-    /// Like [`Transaction::outside`](super::Transaction::outside), for a write that is undone when
-    /// its guard is dropped. Used by locks.
-    #[doc(hidden)]
-    pub async fn outside_transactions<F: Future>(future: F) -> F::Output {
-        Scope::deliberately(future).await
-    }
-
     /// Refuses a write that a closure makes by mistake. It may grant and revoke leases.
     pub(in crate::client) fn check_outside_write(&self, txn: &Txn) -> Result<(), Error> {
         let mut checked = Ok(());

@@ -11,6 +11,7 @@ use kontiki_types::{
     Error, ErrorKind, KeyRange, ReadLevel, Reject, Row, Token, Version, counter, limits,
 };
 
+use super::toolkit::TransactionExt as _;
 use super::validation::Fresh;
 use super::{Mode, Transaction};
 use crate::client::keys::internal;
@@ -46,7 +47,7 @@ impl Transaction {
     }
 
     /// Counts one of the closure's reads, and prepares its error.
-    fn end_read<T>(&mut self, read: Result<T, Error>) -> Result<T, Error> {
+    pub(super) fn end_read<T>(&mut self, read: Result<T, Error>) -> Result<T, Error> {
         match &read {
             Ok(_) => self.retries.reads += 1,
             Err(error) if error.is_transient() => self.outage = Some(error.clone()),
@@ -182,15 +183,7 @@ impl Transaction {
         Ok(rows)
     }
 
-    /// Returns whether a range has no rows. A range without stored rows stays out of the read set,
-    /// so the caller must notice an insert in another way. Used by tables.
-    #[doc(hidden)]
-    pub async fn is_vacant(&mut self, options: ScanOptions) -> Result<bool, Error> {
-        let read = Arc::clone(&self.outside).ignore(self.probe(options).boxed()).await;
-        self.end_read(read)
-    }
-
-    async fn probe(&mut self, options: ScanOptions) -> Result<bool, Error> {
+    pub(super) async fn probe(&mut self, options: ScanOptions) -> Result<bool, Error> {
         let mut left = options.range_in(self.client.namespace);
         limits::check_range(&left)?;
 

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::client::Client;
-use crate::client::batch::WriteBatch;
+use crate::client::toolkit::moving_clock_at;
 use crate::router::{EarlyWrites, Extent, Failure};
 
 /// The start of a watch that has been created, but not polled.
@@ -79,7 +79,7 @@ pub(super) async fn now(
     }
     // A snapshot at version zero is not kept readable, so advance the partition's clock with an
     // empty write.
-    let nothing = WriteBatch::moving_clock_at(start).into_write(client.namespace);
+    let nothing = moving_clock_at(start).into_write(client.namespace);
     match router
         .write(&mut nothing.into(), Version::ZERO, Extent::Any, &mut client.call())
         .await
