@@ -357,7 +357,7 @@ impl Router {
         // A node that has timed out before gets longer, because it may be slow rather than dead.
         let since = Instant::now();
         let mut time = self.attempt_time_at(call, since)?;
-        if call.attempts > 0 {
+        if call.history.attempts > 0 {
             time = time
                 .saturating_mul(call.escalation_at(target.node))
                 .min(call.left())
@@ -366,7 +366,7 @@ impl Router {
 
         // Send the request. An attempt at another node need not wait for a deposed leader to time
         // out.
-        call.attempts += 1;
+        call.history.attempts += 1;
         let answer = call.traced(self, target.partition, target.node, send(time));
         let follows_elections = aim != Aim::Any && self.peers.local() != Some(target.node);
         let result = match (follows_elections, target.is_relayed) {
@@ -387,14 +387,14 @@ impl Router {
             ))
             .await),
         };
-        call.may_be_applied |= applies && result.is_err();
+        call.history.may_be_applied |= applies && result.is_err();
         let result = result.flatten();
 
         match result {
             Ok(answer) => {
                 // Do not report the retries of a read that any replica may serve. Such a read may
                 // use up whole attempts on purpose, while it waits for a later write.
-                if call.last_error.is_some() && aim != Aim::Any {
+                if call.history.last_error.is_some() && aim != Aim::Any {
                     self.report_retries(call, target, since);
                 }
                 self.succeeded(call, target, aim);
@@ -435,9 +435,9 @@ impl Router {
     ) -> Result<Next, CallError> {
         debug!(partition = %target.partition, node = %target.node, %error, "attempt failed");
         if applies && may_be_applied(&error) {
-            call.may_be_applied = true;
+            call.history.may_be_applied = true;
         }
-        call.last_target = Some((target.partition, target.node));
+        call.history.last_target = Some((target.partition, target.node));
         if matches!(
             &error,
             CallError::Reject(reject) if !matches!(reject, Reject::OtherCluster { .. })
@@ -457,8 +457,8 @@ impl Router {
             (Action::NewSession, CallError::Reject(Reject::SessionExpired { session, .. })) => {
                 let session = *session;
                 call.note_error(error);
-                call.redirects += 1;
-                if call.redirects > REDIRECTS_MAX {
+                call.history.redirects += 1;
+                if call.history.redirects > REDIRECTS_MAX {
                     self.pause(call, Duration::ZERO).await?;
                 }
                 return Ok(Next::NewSession(session));
@@ -476,8 +476,8 @@ impl Router {
         // The first few redirects need no backoff, because they usually lead straight to the
         // leader.
         let generation = target.view.generation;
-        let free = call.redirects < REDIRECTS_MAX;
-        call.redirects += 1;
+        let free = call.history.redirects < REDIRECTS_MAX;
+        call.history.redirects += 1;
 
         let learned = match &error {
             // After a split, many calls are rejected at once. Only the first updates the map; the
@@ -504,7 +504,7 @@ impl Router {
         match action {
             Action::Relocate if learned && free => {}
             Action::Relocate => {
-                call.rotation += 1;
+                call.history.rotation += 1;
                 if free && self.map.view().generation > generation {
                     return Ok(Next::Again);
                 }
@@ -512,7 +512,7 @@ impl Router {
             }
             Action::Follow(Some(leader)) => {
                 self.map.set_leader(target.partition, leader);
-                call.rotation = 0;
+                call.history.rotation = 0;
 
                 // If the leader's address is silent, the call returns to the nodes that redirect
                 // it. None of those attempts counts as a failure, so the call would never learn
@@ -533,7 +533,7 @@ impl Router {
             Action::Follow(None) | Action::Elsewhere => self.move_on(call, target).await?,
             Action::Replaced => {
                 self.map.forget_leader(target.partition, target.node);
-                call.rotation += 1;
+                call.history.rotation += 1;
                 if let Err(error) = self.refresh(call, generation).await
                     && self.is_hopeless(&error)
                 {
@@ -551,23 +551,23 @@ impl Router {
     /// node or gateway.
     async fn move_on(&self, call: &mut Call, target: &Target) -> Result<(), CallError> {
         self.map.forget_leader(target.partition, target.node);
-        call.failures += 1;
+        call.history.failures += 1;
 
         // A node that reports its own fault has been reached.
-        if !matches!(call.last_error.as_deref(), Some(CallError::Fault(_)))
+        if !matches!(call.history.last_error.as_deref(), Some(CallError::Fault(_)))
             && let Some(leader) = self.await_search(call, target).await
         {
             self.pause(call, Duration::ZERO).await?;
             // Other failed attempts may have cleared the cached leader meanwhile.
             self.map.set_leader(target.partition, leader);
-            call.rotation = 0;
+            call.history.rotation = 0;
             return Ok(());
         }
 
-        call.rotation += 1;
+        call.history.rotation += 1;
         // If the nodes have moved to new addresses, nothing at the old addresses sends a redirect,
         // so refresh the map periodically.
-        if call.failures.is_multiple_of(FAILURES_PER_REFRESH)
+        if call.history.failures.is_multiple_of(FAILURES_PER_REFRESH)
             && let Err(error) = self.refresh(call, target.view.generation).await
         {
             debug!(%error, "the map could not be refreshed");
@@ -578,7 +578,7 @@ impl Router {
     /// Records a successful attempt.
     fn succeeded(&self, call: &Call, target: &Target, aim: Aim) {
         self.replaced.refuted();
-        if call.attempts <= 1 {
+        if call.history.attempts <= 1 {
             self.pace.earn();
         }
         if aim == Aim::Leader {
@@ -587,9 +587,9 @@ impl Router {
     }
 
     async fn pause(&self, call: &mut Call, at_least: Duration) -> Result<(), CallError> {
-        let pause = self.pace.pause(call.pauses) + at_least;
-        call.pauses += 1;
-        call.redirects = 0;
+        let pause = self.pace.pause(call.history.pauses) + at_least;
+        call.history.pauses += 1;
+        call.history.redirects = 0;
         if Instant::now() + pause >= call.deadline {
             return Err(call.expired());
         }
@@ -608,9 +608,9 @@ impl Router {
     /// Records that the map changed during a multi-partition call, and backs off if it keeps
     /// changing.
     pub(crate) async fn regrouped(&self, call: &mut Call, reject: Reject) -> Result<(), CallError> {
-        call.redirects += 1;
+        call.history.redirects += 1;
         call.note_error(reject.into());
-        if call.redirects <= REDIRECTS_MAX {
+        if call.history.redirects <= REDIRECTS_MAX {
             Ok(())
         } else {
             self.pause(call, Duration::ZERO).await

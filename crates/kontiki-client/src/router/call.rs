@@ -38,14 +38,24 @@ pub(crate) struct Call {
     pub(super) is_patient: bool,
     /// Extra time for each attempt, so that a large write can be replicated over slow links.
     pub(super) allowance: Duration,
-    /// A write is sent only if at least this much time is left before the deadline. It is zero
-    /// until the partition has shown signs of congestion.
-    reserve: Duration,
-    /// The last node at which an attempt timed out, and the number of timeouts there.
-    timed_out: Option<(NodeId, u32)>,
     /// The callers on whose behalf the call is made, and whose permissions apply. With `None`, the
     /// client's own permissions apply.
     pub(super) on_behalf: Option<Arc<OnBehalf>>,
+    /// Whether a cluster that has not reached the floor serves the call.
+    pub(super) works_below_floor: bool,
+    /// Whether the call is past the point at which a read may have to wait in a burst.
+    pub(super) is_admitted: bool,
+    /// The name of the operation, set only if the call reads or writes data. `span` is set if such
+    /// a call is also traced.
+    pub(super) operation: Option<&'static str>,
+    pub(super) span: Option<Box<CallSpan>>,
+    pub(super) read: ReadSettings,
+    pub(super) history: History,
+}
+
+/// How a read may be served. The parts of a read inherit these settings.
+#[derive(Clone, Default)]
+pub(super) struct ReadSettings {
     /// Set for the reads of a transaction.
     pub(super) confirmed: Option<Arc<Confirmed>>,
     /// Set if a stale read may replace a linearizable one.
@@ -55,10 +65,16 @@ pub(crate) struct Call {
     /// Whether a snapshot or at-least read goes to the leader at once, unless a local replica has
     /// reached its version.
     pub(super) skips_lagging: bool,
-    /// Whether a cluster that has not reached the floor serves the call.
-    pub(super) works_below_floor: bool,
-    /// Whether the call is past the point at which a read may have to wait in a burst.
-    pub(super) is_admitted: bool,
+}
+
+/// What has happened to the attempts of a call so far.
+#[derive(Default)]
+pub(super) struct History {
+    /// A write is sent only if at least this much time is left before the deadline. It is zero
+    /// until the partition has shown signs of congestion.
+    reserve: Duration,
+    /// The last node at which an attempt timed out, and the number of timeouts there.
+    timed_out: Option<(NodeId, u32)>,
     /// Attempts made so far.
     pub(super) attempts: u32,
     pub(super) pauses: u32,
@@ -76,10 +92,6 @@ pub(crate) struct Call {
     before_redirect: Option<Box<CallError>>,
     /// Whether an attempt so far may have been applied.
     pub(super) may_be_applied: bool,
-    /// The name of the operation, set only if the call reads or writes data. `span` is set if such
-    /// a call is also traced.
-    pub(super) operation: Option<&'static str>,
-    pub(super) span: Option<Box<CallSpan>>,
 }
 
 impl Call {
@@ -95,26 +107,13 @@ impl Call {
             attempt_max: timeout,
             is_patient: false,
             allowance: Duration::ZERO,
-            reserve: Duration::ZERO,
-            timed_out: None,
             on_behalf: None,
-            confirmed: None,
-            age_ms_max: None,
-            turns: None,
-            skips_lagging: false,
             works_below_floor: false,
             is_admitted: false,
-            attempts: 0,
-            pauses: 0,
-            redirects: 0,
-            failures: 0,
-            rotation: 0,
-            last_target: None,
-            last_error: None,
-            before_redirect: None,
-            may_be_applied: false,
             operation: None,
             span: None,
+            read: ReadSettings::default(),
+            history: History::default(),
         }
     }
 
@@ -126,17 +125,19 @@ impl Call {
     /// Makes the call a read of a transaction. It needs no quorum in the partitions that are
     /// confirmed, and takes the turns on its busy keys.
     pub(crate) fn in_run(self, confirmed: Arc<Confirmed>, turns: Option<Arc<Turns>>) -> Self {
-        Self { confirmed: Some(confirmed), turns, skips_lagging: true, ..self }
+        let read =
+            ReadSettings { confirmed: Some(confirmed), turns, skips_lagging: true, ..self.read };
+        Self { read, ..self }
     }
 
     /// Lets a stale read replace a linearizable one.
     pub(crate) fn allowing(self, age_ms_max: Option<u64>) -> Self {
-        Self { age_ms_max, ..self }
+        Self { read: ReadSettings { age_ms_max, ..self.read }, ..self }
     }
 
     /// Keeps a snapshot or at-least read from waiting for a follower.
     pub(crate) fn skipping_lagging(self) -> Self {
-        Self { skips_lagging: true, ..self }
+        Self { read: ReadSettings { skips_lagging: true, ..self.read }, ..self }
     }
 
     /// Lowers the attempt timeout, so that the call tries another node sooner.
@@ -174,20 +175,24 @@ impl Call {
 
     /// Sends a write only while this much time is left.
     pub(super) fn keep_in_reserve(&mut self, time: Duration) {
-        self.reserve = self.reserve.max(time).min(self.timeout / 2);
+        self.history.reserve = self.history.reserve.max(time).min(self.timeout / 2);
     }
 
     /// Fails if too little time is left to send a write. A congested node might accept it and not
     /// finish in time, which would turn a definite failure into an unknown outcome. If the outcome
     /// is already unknown, another attempt can only help.
     pub(super) fn check_reserve(&mut self) -> Result<(), CallError> {
-        if self.reserve.is_zero() || self.may_be_applied || self.left() >= self.reserve {
+        if self.history.reserve.is_zero()
+            || self.history.may_be_applied
+            || self.left() >= self.history.reserve
+        {
             return Ok(());
         }
         // Report the error that preceded the latest redirects, because a redirect does not explain
         // why the call ends here.
-        self.last_error = self.before_redirect.take().or(self.last_error.take());
-        if self.last_error.is_none() {
+        self.history.last_error =
+            self.history.before_redirect.take().or(self.history.last_error.take());
+        if self.history.last_error.is_none() {
             self.note_error(CallError::unavailable(
                 "waiting for a session left too little time for the write",
             ));
@@ -199,17 +204,18 @@ impl Call {
     pub(super) fn note_error(&mut self, error: CallError) {
         let is_redirect =
             matches!(error, CallError::Retry(Retry::NotLeader { leader: Some(_), .. }));
-        let earlier = self.last_error.replace(Box::new(error));
-        self.before_redirect = self.before_redirect.take().or(earlier).filter(|_| is_redirect);
+        let earlier = self.history.last_error.replace(Box::new(error));
+        self.history.before_redirect =
+            self.history.before_redirect.take().or(earlier).filter(|_| is_redirect);
     }
 
     /// Records that an attempt at a node timed out.
     pub(super) fn note_timed_out(&mut self, node: NodeId) {
-        self.timed_out = Some((node, self.timeouts_at(node) + 1));
+        self.history.timed_out = Some((node, self.timeouts_at(node) + 1));
     }
 
     fn timeouts_at(&self, node: NodeId) -> u32 {
-        self.timed_out.filter(|(last, _)| *last == node).map_or(0, |(_, count)| count)
+        self.history.timed_out.filter(|(last, _)| *last == node).map_or(0, |(_, count)| count)
     }
 
     /// Returns the factor by which to multiply the attempt timeout at a node. It doubles with each
@@ -231,14 +237,7 @@ impl Call {
 
     /// Like [`Call::part`], but keeps all settings of a read.
     pub(crate) fn part_of_read(&self) -> Self {
-        Self {
-            attempt_max: self.attempt_max,
-            confirmed: self.confirmed.clone(),
-            age_ms_max: self.age_ms_max,
-            turns: self.turns.clone(),
-            skips_lagging: self.skips_lagging,
-            ..self.part()
-        }
+        Self { attempt_max: self.attempt_max, read: self.read.clone(), ..self.part() }
     }
 
     /// The time that is left.
@@ -260,14 +259,14 @@ impl Call {
             self.timeout.as_micros().div_ceil(1000).try_into().unwrap_or(u64::MAX),
         );
         let last = self.last();
-        let reason = match self.attempts {
+        let reason = match self.history.attempts {
             0 | 1 => format!("no answer within {timeout:?}: {last}"),
             count => {
                 format!("no answer within {timeout:?}, after {count} attempts; the last: {last}")
             }
         };
-        match self.last_error.as_deref() {
-            _ if self.may_be_applied => CallError::ambiguous(reason),
+        match self.history.last_error.as_deref() {
+            _ if self.history.may_be_applied => CallError::ambiguous(reason),
             Some(CallError::Retry(Retry::Overloaded { what, limit, retry_after_ms })) => {
                 Retry::Overloaded {
                     what: what.clone(),
@@ -282,18 +281,22 @@ impl Call {
 
     /// Returns the error for a call in which no later attempt can succeed.
     pub(super) fn given_up(&self) -> CallError {
-        let last =
-            self.last_error.as_deref().cloned().filter(|last| matches!(last, CallError::Retry(_)));
+        let last = self
+            .history
+            .last_error
+            .as_deref()
+            .cloned()
+            .filter(|last| matches!(last, CallError::Retry(_)));
         self.final_error(last.unwrap_or_else(|| CallError::unavailable(self.last())))
     }
 
     /// Describes the outcome of the last attempt.
     fn last(&self) -> String {
-        match self.last_error.as_deref() {
+        match self.history.last_error.as_deref() {
             None => "nothing answered".to_owned(),
             // Use only the reason. The outer error that quotes this text is also `Ambiguous`, and
             // already tells the user what to do.
-            Some(CallError::Ambiguous(ambiguous)) if self.may_be_applied => {
+            Some(CallError::Ambiguous(ambiguous)) if self.history.may_be_applied => {
                 ambiguous.reason.clone()
             }
             Some(error) => error.to_string(),
@@ -315,7 +318,7 @@ impl Call {
             CallError::Reject(_) | CallError::Retry(_) | CallError::Denied(_) => false,
             CallError::Ambiguous(_) | CallError::Fault(_) => true,
         };
-        if self.may_be_applied && !answers_all {
+        if self.history.may_be_applied && !answers_all {
             return CallError::ambiguous(format!(
                 "an attempt was sent and not answered, and a repeat was refused: {error}"
             ));

@@ -32,7 +32,7 @@ impl Router {
             Aim::Any => local,
         };
         // Fast path: nearly every call goes to its first choice, which is responsive.
-        if let Some(node) = first.filter(|_| call.rotation == 0)
+        if let Some(node) = first.filter(|_| call.history.rotation == 0)
             && let Some(direct) =
                 self.peers.node(map, node).filter(|direct| self.peers.is_open(direct.as_ref()))
         {
@@ -42,9 +42,13 @@ impl Router {
         let mut nodes: Vec<NodeId> = Vec::with_capacity(replicas.len() + 1);
         let aim = match aim {
             Aim::LeaderFirst => Aim::Leader,
-            Aim::Near if call.rotation > 0 || local.is_none() => Aim::Leader,
-            Aim::Any if call.rotation >= replicas.len() => Aim::Leader,
-            Aim::Any if call.rotation == 0 && local.is_none() && self.searches.prefers_leader() => {
+            Aim::Near if call.history.rotation > 0 || local.is_none() => Aim::Leader,
+            Aim::Any if call.history.rotation >= replicas.len() => Aim::Leader,
+            Aim::Any
+                if call.history.rotation == 0
+                    && local.is_none()
+                    && self.searches.prefers_leader() =>
+            {
                 Aim::Leader
             }
             aim => aim,
@@ -69,21 +73,22 @@ impl Router {
 
         dedup(&mut nodes);
         if aim == Aim::Leader && leader.is_none() && !nodes.is_empty() {
-            let rotation = call.rotation % nodes.len();
+            let rotation = call.history.rotation % nodes.len();
             nodes.rotate_left(rotation);
         }
 
         // Move the node that has just failed to the end. The sort is stable, so the others keep
         // their order.
         nodes.sort_by_key(|node| {
-            call.rotation > 0 && call.last_target.is_some_and(|(_, last)| last == *node)
+            call.history.rotation > 0
+                && call.history.last_target.is_some_and(|(_, last)| last == *node)
         });
         self.way(
             map,
             descriptor,
             &nodes,
             leader.filter(|_| aim == Aim::Leader),
-            call.failures as usize,
+            call.history.failures as usize,
         )
     }
 

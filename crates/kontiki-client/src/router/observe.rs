@@ -91,7 +91,7 @@ impl Router {
     #[cold]
     pub(super) fn report_retries(&self, call: &Call, target: &Target, since: Instant) {
         let (Some(operation), Some(error), Some((_, node))) =
-            (call.operation, call.last_error.as_deref(), call.last_target)
+            (call.operation, call.history.last_error.as_deref(), call.history.last_target)
         else {
             return;
         };

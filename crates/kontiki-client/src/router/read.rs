@@ -39,7 +39,7 @@ impl Served {
 fn aim_of(level: &ReadLevel, call: &Call) -> Aim {
     match level {
         ReadLevel::Linearizable => Aim::Leader,
-        ReadLevel::AtLeast(_) if call.skips_lagging => Aim::Near,
+        ReadLevel::AtLeast(_) if call.read.skips_lagging => Aim::Near,
         ReadLevel::AtLeast(_) | ReadLevel::BoundedStale { .. } => Aim::Any,
         ReadLevel::Snapshot(_) => Aim::Near,
     }
@@ -47,7 +47,7 @@ fn aim_of(level: &ReadLevel, call: &Call) -> Aim {
 
 /// Returns the level to ask of one replica.
 fn level_at(call: &Call, level: &ReadLevel, target: &Target) -> ReadLevel {
-    let confirmed = call.confirmed.as_ref().filter(|_| *level == ReadLevel::Linearizable);
+    let confirmed = call.read.confirmed.as_ref().filter(|_| *level == ReadLevel::Linearizable);
     confirmed
         .and_then(|confirmed| confirmed.take(target.route))
         .unwrap_or_else(|| level_for(level, target.partition))
@@ -294,7 +294,7 @@ impl Router {
         call.name("read");
 
         let mut tries_unconfirmed = *level == ReadLevel::Linearizable
-            && (call.confirmed.is_some() || call.age_ms_max.is_some());
+            && (call.read.confirmed.is_some() || call.read.age_ms_max.is_some());
         let mut aim = if tries_unconfirmed { Aim::Near } else { aim_of(level, call) };
         let mut clock_moves = 0;
         let mut has_tried_follower = false;
@@ -307,7 +307,8 @@ impl Router {
             }
 
             // Only the leader grants the turn on a busy key.
-            let needs_turn = call.turns.as_ref().is_some_and(|turns| turns.needs_leader(&read));
+            let needs_turn =
+                call.read.turns.as_ref().is_some_and(|turns| turns.needs_leader(&read));
             if needs_turn {
                 has_tried_follower = true;
                 tries_unconfirmed = false;
@@ -343,7 +344,7 @@ impl Router {
                 return Ok(self.confirmed(call, &target, reply));
             }
 
-            if aim == Aim::Near && call.skips_lagging && self.is_own_follower(&target) {
+            if aim == Aim::Near && call.read.skips_lagging && self.is_own_follower(&target) {
                 aim = Aim::LeaderFirst;
                 let Some(reply) = Box::pin(self.read_own(call, &target, level.clone(), read)).await
                 else {
@@ -365,7 +366,7 @@ impl Router {
             }
 
             let asked = level_at(call, level, &target);
-            let turns = call.turns.clone();
+            let turns = call.read.turns.clone();
             let send = |time| match turns {
                 Some(turns) => turns.read(&target, asked, read, time),
                 None => target.endpoint.read(target.route, asked, read, time),
@@ -386,7 +387,7 @@ impl Router {
                 ReadLevel::Snapshot(version),
                 Failure::Call(CallError::Reject(Reject::VersionInFuture { .. })),
                 Some((partition, node)),
-            ) = (level, &error, call.last_target)
+            ) = (level, &error, call.history.last_target)
             else {
                 return Err(error);
             };
@@ -408,7 +409,7 @@ impl Router {
 
     /// Like [`Router::served`], for a reply that confirms its partition to the call's transaction.
     fn confirmed(&self, call: &Call, target: &Target, reply: ReadReply) -> Served {
-        if let Some(confirmed) = &call.confirmed {
+        if let Some(confirmed) = &call.read.confirmed {
             confirmed.insert(target.route, reply.clock);
         }
         self.served(target, reply)

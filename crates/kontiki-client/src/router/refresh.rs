@@ -211,12 +211,14 @@ impl Router {
     ) -> Result<(), CallError> {
         if let Err(error) = self.refresh(call, seen).await {
             call.note_error(error);
-        } else if call.last_error.is_none() {
+        } else if call.history.last_error.is_none() {
             call.note_error(CallError::unavailable(why));
         }
-        if self.map.view().generation > seen && call.pauses == 0 && call.redirects <= REDIRECTS_MAX
+        if self.map.view().generation > seen
+            && call.history.pauses == 0
+            && call.history.redirects <= REDIRECTS_MAX
         {
-            call.pauses += 1;
+            call.history.pauses += 1;
             return Ok(());
         }
         self.pause(call, Duration::ZERO).await
@@ -226,7 +228,7 @@ impl Router {
     pub(crate) async fn refresh_until_known(&self, mut call: Call) -> Result<(), CallError> {
         loop {
             let seen = self.map.view().generation;
-            call.attempts += 1;
+            call.history.attempts += 1;
             match self.refresh(&call, seen).await {
                 Ok(()) => return Ok(()),
                 Err(error) if self.is_hopeless(&error) => return Err(error),

@@ -195,7 +195,7 @@ impl Router {
                 Ok(StepReply::Decided {
                     outcome: Outcome::Rejected(expired @ Reject::SessionExpired { .. }),
                     ..
-                }) if call.may_be_applied => {
+                }) if call.history.may_be_applied => {
                     return Err(call.final_error(expired.into()));
                 }
                 Ok(reply) => return Ok(reply),

@@ -29,8 +29,10 @@ impl Router {
             let send = |to: &dyn Endpoint, time| to.read(target.route, level, read.clone(), time);
             self.ask_follower(call, target, way, send)
         };
-        if let Some(level) = call.confirmed.as_ref().and_then(|known| known.level(target.route)) {
-            let way = match call.age_ms_max {
+        if let Some(level) =
+            call.read.confirmed.as_ref().and_then(|known| known.level(target.route))
+        {
+            let way = match call.read.age_ms_max {
                 None if self.is_own_follower(target) => self.ready_replica(call, target)?,
                 None => self.follower_for(call, target, Some(read))?,
                 Some(_) => self.own_replica(call, target)?,
@@ -38,9 +40,9 @@ impl Router {
             return ask(way, level).await;
         }
 
-        let level = ReadLevel::BoundedStale { age_ms_max: call.age_ms_max? };
+        let level = ReadLevel::BoundedStale { age_ms_max: call.read.age_ms_max? };
         let seen = self.seen_in(target)?;
-        let at_least = call.confirmed.as_ref().map_or(seen, |known| known.newest().max(seen));
+        let at_least = call.read.confirmed.as_ref().map_or(seen, |known| known.newest().max(seen));
         let leader = || (target.node, Arc::clone(&target.endpoint));
         let reply = ask(self.own_replica(call, target).unwrap_or_else(leader), level).await?;
         if reply.clock >= at_least {

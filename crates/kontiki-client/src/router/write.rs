@@ -72,7 +72,7 @@ impl Router {
             let (target, others) =
                 match self.target(call, Aim::Leader, |map| place(map, txn, extent)).await {
                     Ok(found) => found,
-                    Err(Failure::Across(reject)) if call.may_be_applied => {
+                    Err(Failure::Across(reject)) if call.history.may_be_applied => {
                         return Err(call.final_error(reject.into()).into());
                     }
                     Err(failure) => return Err(failure),
@@ -235,7 +235,7 @@ impl Router {
         if ticket.session().partition == place.0 {
             self.sessions.retire(place, ticket.session());
         }
-        if call.may_be_applied {
+        if call.history.may_be_applied {
             let sequence = ticket.request_id().sequence;
             return Err(call.final_error(Reject::SessionExpired { session, sequence }.into()));
         }
