@@ -2,6 +2,7 @@
 //! with internal keys, which are user keys with a namespace prefix.
 //!
 //! ```text
+//!   rpc toolkit                             the calls of nodes and tools, and of recipes
 //!   transaction                             reads and one write, retried on a conflict
 //!   access admin namespace partitioning     groups of methods, each an `impl Client`
 //!   watch lease

@@ -49,7 +49,7 @@
 //!   remote/      an endpoint over gRPC: connection, shared stream, circuit breaker      (the local endpoint is in kontiki-server)
 //!   router/      locate (map_cache) -> choose (leaders, replicas) -> send -> retry -> again
 //!   places       limits the reads of each partition that are in flight
-//!   endpoint/    the interface to one node: its requests and responses
+//!   endpoint/    the interface to one node, and the table that defines each call
 //!   dial/        the network abstraction; distinguishes a slow connection from a dead one
 //!   options
 //! ```

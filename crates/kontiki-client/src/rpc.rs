@@ -1,8 +1,8 @@
 //! The layer below [`Client`](crate::Client), with which Kontiki's nodes and tools call each other.
 //! **Applications need none of it, and it may change in any release.**
 //!
-//! An [`Endpoint`] is one node, [`request`] defines the calls to it, and [`Rpc`] routes them through
-//! a client.
+//! An [`Endpoint`] is one node, [`request`] defines the calls to it, and [`Rpc`] routes them
+//! through a client.
 
 pub use kontiki_types::command::Route;
 pub use kontiki_types::pinned;

@@ -109,8 +109,5 @@ async fn is_ready(
     // still be ready.
     let options =
         ClientOptions { connect_timeout: left, keep_alive_timeout: left, ..options.clone() };
-    let answer = Remote::new(name, Arc::new(DialTo(address.to_owned())), &options)?
-        .send(GetHealth, left)
-        .await?;
-    Ok(answer)
+    Remote::new(name, Arc::new(DialTo(address.to_owned())), &options)?.send(GetHealth, left).await
 }

@@ -35,8 +35,8 @@ use crate::router::peers::Peers;
 use crate::router::{Extent, Failure};
 
 /// Creates the client that is embedded in a node. Requests for `node` are function calls on
-/// `local`, and requests for other nodes go through `dial`. The first call fetches the
-/// partition map. Must be used inside a tokio runtime.
+/// `local`, and requests for other nodes go through `dial`. The first call fetches the partition
+/// map. Must be used inside a tokio runtime.
 ///
 /// After the node has stopped, the client continues with the other nodes. If none of them is
 /// available, its calls soon fail with `ErrorKind::Stopped`.

@@ -79,8 +79,8 @@ pub(super) struct History {
     pub(super) attempts: u32,
     pub(super) pauses: u32,
     pub(super) redirects: u32,
-    /// The number of attempts that found no node to serve the call. Unlike `rotation`, it is not reset
-    /// by a leader hint, because the hint may point to an unreachable address again.
+    /// The number of attempts that found no node to serve the call. Unlike `rotation`, it is not
+    /// reset by a leader hint, because the hint may point to an unreachable address again.
     pub(super) failures: u32,
     /// Incremented when the next attempt should go to another replica.
     pub(super) rotation: usize,

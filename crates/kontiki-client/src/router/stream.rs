@@ -12,9 +12,9 @@ use crate::endpoint::Answers;
 use crate::endpoint::request::TypedRequest;
 
 impl Router {
-    /// Returns the next item of a stream, or `None` if the stream is complete. `stream` is initially
-    /// `None`. `request` must ask for the items after the last one returned. Each time the stream
-    /// is reopened, `call` supplies a new timeout.
+    /// Returns the next item of a stream, or `None` if the stream is complete. `stream` is
+    /// initially `None`. `request` must ask for the items after the last one returned. Each time
+    /// the stream is reopened, `call` supplies a new timeout.
     pub(crate) async fn next_item<T>(
         &self,
         stream: &mut Option<Answers<T>>,

@@ -85,7 +85,7 @@ impl Applier {
 
     /// Applies entries and sends the state machine back. If the engine stalls the batch's write,
     /// the blocking thread waits and completes it. The exception is a batch that
-    /// [needs exclusive access](Held::is_exclusive), which the caller must complete.
+    /// [needs exclusive access](PendingBatch::is_exclusive), which the caller must complete.
     pub(super) fn apply(
         self: &Arc<Self>,
         lent: Lent,

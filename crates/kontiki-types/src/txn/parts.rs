@@ -82,8 +82,9 @@ impl Txn {
             && self.otherwise.is_none()
     }
 
-    /// Makes sure that the write is no [page](Txn::is_page). Nodes of every release take a lone range
-    /// delete for one, so it gets an empty else branch, which without a condition is never taken.
+    /// Makes sure that the write is no [page](Txn::is_page). Nodes of every release take a lone
+    /// range delete for one, so it gets an empty else branch, which without a condition is never
+    /// taken.
     pub fn forbid_paging(&mut self) {
         if self.is_page() {
             self.otherwise = Some(Vec::new());

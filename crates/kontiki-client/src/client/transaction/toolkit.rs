@@ -15,10 +15,10 @@ use crate::client::Client;
 use crate::client::batch::WriteBatch;
 use crate::client::scan::ScanOptions;
 
-/// Like [`Client::transact_with`], for a library's closure that has no side effects. Its first
-/// run is a guess: it reads the nearest replica without a quorum, so its reads may be outdated
-/// and inconsistent. Ordinary runs follow unless the commit or a validation confirms them, and
-/// after any error of the closure. [`Client::allow_stale`] takes precedence.
+/// Like [`Client::transact_with`], for a library's closure that has no side effects. Its first run
+/// is a guess: it reads the nearest replica without a quorum, so its reads may be outdated and
+/// inconsistent. Ordinary runs follow unless the commit or a validation confirms them, and after
+/// any error of the closure. [`Client::allow_stale`] takes precedence.
 pub async fn transact_guessing<T, E: From<Error>>(
     client: &Client,
     body: impl AsyncFnOnce(&mut Transaction) -> Result<T, E> + Clone,
@@ -34,8 +34,8 @@ pub fn is_in_transaction(client: &Client) -> bool {
     is_running
 }
 
-/// Like [`Transaction::outside`], for code that has no transaction at hand. It suits a write that is
-/// undone when its guard is dropped.
+/// Like [`Transaction::outside`], for code that has no transaction at hand. It suits a write that
+/// is undone when its guard is dropped.
 pub async fn outside_transactions<F: Future>(future: F) -> F::Output {
     Scope::deliberately(future).await
 }

@@ -34,10 +34,8 @@ async fn read(this: &ThisNode) -> Vec<u64> {
     let mut asked = Vec::new();
     for node in map.nodes.iter().filter(|node| node.state.is_member() && node.id != this.node) {
         asked.push(async move {
-            match this.network.member_at(&node.addr).ok()?.send(GetProblems, within).await {
-                Ok(own) => Some(own.wall_ms),
-                _ => None,
-            }
+            let member = this.network.member_at(&node.addr).ok()?;
+            Some(member.send(GetProblems, within).await.ok()?.wall_ms)
         });
     }
 
