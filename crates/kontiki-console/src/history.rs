@@ -89,3 +89,21 @@ pub(crate) async fn deletion(
     }
     Err(Error::new(ErrorKind::Unavailable, "the retained history keeps advancing"))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_before_the_retained_history_is_refused_in_times() {
+        let version = Version::from_ms(1_896_098_700_000);
+        let oldest = Version::from_ms(version.ms() + 60_000);
+        let error = in_times(Reject::VersionTooOld { version, oldest }.into());
+        assert_eq!(error.kind(), ErrorKind::Version);
+        assert_eq!(
+            error.message(),
+            "the retained history begins with 2030-01-31 14:06:00 UTC, which is later than \
+             2030-01-31 14:05:00 UTC"
+        );
+    }
+}

@@ -31,7 +31,7 @@ impl Problems {
             problem.severity = problem.severity.max(Severity::Warning);
             problem.summary.truncate(problem.summary.find(": ").unwrap_or(usize::MAX));
         }
-        listed.sort_by_key(|problem| Reverse(problem.severity));
+        listed.sort_by_key(|problem| Reverse((problem.severity, is_outage(problem))));
         Self { cut_off, listed }
     }
 
@@ -45,7 +45,6 @@ impl Problems {
 
     /// Returns whether a problem explains why a read gets no answer.
     pub(crate) fn stop_calls(&self) -> bool {
-        let is_outage = |one: &Problem| [code::NO_MAJORITY, code::NO_LEADER].contains(&&*one.code);
         self.cut_off.is_some() || self.listed.iter().any(is_outage)
     }
 
@@ -55,6 +54,10 @@ impl Problems {
             @for problem in &self.listed { (notice(problem)) }
         }
     }
+}
+
+fn is_outage(problem: &Problem) -> bool {
+    [code::NO_MAJORITY, code::NO_LEADER].contains(&&*problem.code)
 }
 
 fn cut_off(health: &Health) -> Html {
