@@ -14,11 +14,13 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use kontiki_client::admin::Credentials;
 use kontiki_client::dial::Io;
 use kontiki_client::{Client, ClientOptions, Dial};
+use kontiki_launcher::{ASK_EVERY, until};
 use kontiki_tests::ports::free_port;
 use kontiki_tests::progress;
 use tokio::net::TcpSocket;
@@ -35,6 +37,8 @@ use crate::wire::Wire;
 const PORT: u16 = 7600;
 const HTTP_PORT: u16 = 7680;
 const ETCD_PORT: u16 = 2379;
+/// The time limit for a client to connect, while those that started earlier keep the nodes busy.
+const CONNECT_WITHIN: Duration = Duration::from_secs(30);
 
 /// The configuration of a cluster.
 #[derive(Clone, Debug)]
@@ -241,9 +245,9 @@ impl Cluster {
         let options = ClientOptions { secret: self.common.secret.clone(), ..options };
         let addrs = self.addrs();
         async move {
-            Client::connect_by(Arc::new(from), addrs, options)
-                .await
-                .map_err(|error| format!("no client: {error}"))
+            let connect = || Client::connect_by(Arc::new(from), addrs.clone(), options.clone());
+            let client = until(CONNECT_WITHIN, ASK_EVERY, connect).await;
+            client.map_err(|error| format!("no client: {error}"))
         }
     }
 

@@ -324,9 +324,9 @@ pub async fn run(
     let follower_reads = clients.follower_reads(&operator).await;
     let stopped_us = record.now_us();
     let lateness = Some(probe.finish());
-    let (stopped, ()) =
+    let (stopped, late) =
         tokio::join!(clients.stop(STOP_WITHIN), scenarios.stop(&operator, HEALED_WITHIN));
-    running.troubles.lock().extend(stopped.err());
+    running.troubles.lock().extend(stopped.err().into_iter().chain(late));
     tell(format!("{:6.1} s  clients have stopped; everything is read", seconds(record.now_us())));
 
     if let Err(why) = read_everything(operator.client(), &order.load, &record, READ_WITHIN).await {

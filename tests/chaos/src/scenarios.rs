@@ -141,10 +141,11 @@ impl Scenarios {
         Ok(Self(all))
     }
 
-    /// Ends the scenarios after all faults are healed. Taking longer than `within` for a step is a
-    /// violation.
-    pub async fn stop(&mut self, operator: &Operator, within: Duration) {
-        join_all(self.0.iter_mut().map(|scenario| scenario.stop(operator.client(), within))).await;
+    /// Ends the scenarios after all faults are healed. Describes the steps that have taken longer
+    /// than `within`.
+    pub async fn stop(&mut self, operator: &Operator, within: Duration) -> Vec<String> {
+        let all = self.0.iter_mut().map(|scenario| scenario.stop(operator.client(), within));
+        join_all(all).await.concat()
     }
 
     /// Checks what the stopped scenarios have seen.
@@ -214,8 +215,9 @@ async fn on_own_thread<F: Future<Output = ()>>(
 }
 
 impl Scenario {
-    async fn stop(&mut self, operator: &Client, within: Duration) {
+    async fn stop(&mut self, operator: &Client, within: Duration) -> Vec<String> {
         let case = &*self.case;
+        let mut late = Vec::new();
         let progress = self.counted[0];
         let before = case.counted(progress);
         let goes_on = async {
@@ -224,7 +226,7 @@ impl Scenario {
             }
         };
         if timeout(within, goes_on).await.is_err() {
-            case.wrong(format!("there are no more {progress} for {within:?} after the repair"));
+            late.push(format!("there are no more {progress} for {within:?} after the repair"));
         }
 
         case.stop();
@@ -239,9 +241,13 @@ impl Scenario {
             }
         };
         if timeout(within, ended).await.is_err() {
-            case.wrong(format!("a client has not finished {within:?} after it was asked to"));
+            let name = self.kind.name();
+            late.push(format!(
+                "the {name} workload has not ended {within:?} after it was asked to"
+            ));
         }
         self.running.abort_all();
+        late
     }
 
     fn testimony(self, history: &[Operation], faults: &[Window]) -> Testimony {

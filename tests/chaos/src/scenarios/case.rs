@@ -25,6 +25,8 @@ use crate::workload::Kind;
 /// The maximum number of violations that are kept, because one broken guarantee may show in every
 /// event.
 const WRONGS_MAX: usize = 100;
+/// A job needs several calls within one lease, and a busy machine may take a second for each.
+const JOB_TTL_MS: u64 = 6_000;
 
 /// The state that the clients of one scenario share.
 pub(super) struct Case {
@@ -44,9 +46,10 @@ impl Case {
         let has = |nemesis| order.nemeses.contains(&nemesis);
         let setting = Setting {
             areas: order.load.letters().iter().map(|letter| format!("{letter}w/")).collect(),
-            ttl_ms: locks::TTL_MS,
+            ttl_ms: if kind == Kind::Queue { JOB_TTL_MS } else { locks::TTL_MS },
             // A scan of all keys is expensive, because the keys of sets accumulate.
             compare_every_us: 2_500_000,
+            poll_every_ms: 100,
             stall_us: RECOVERED_WITHIN.as_micros() as u64,
             has_clock_jumps: has(Nemesis::Clock),
             keeps_nodes: !has(Nemesis::Wipe) && !has(Nemesis::Churn),
@@ -119,7 +122,7 @@ impl World for Case {
 
     fn think_ms_max(&self) -> u64 {
         // Each new namespace costs the nodes a partition.
-        if self.kind == Kind::Namespace { 400 } else { 150 }
+        if self.kind == Kind::Namespace { 400 } else { 250 }
     }
 
     fn seen(&self) -> MutexGuard<'_, Observations> {

@@ -27,6 +27,7 @@ pub(super) fn setting(plan: &Plan) -> Setting {
         areas: plan.letters().iter().map(|letter| format!("{letter}/")).collect(),
         ttl_ms: plan.ttl_ms,
         compare_every_us: 700_000,
+        poll_every_ms: 50,
         stall_us: 0,
         has_clock_jumps: has(Kind::ClockJump),
         keeps_nodes: plan.spares == 0 && !has(Kind::Wipe) && !has(Kind::OldCopy),

@@ -29,9 +29,7 @@ pub const WRITTEN: &str = "expiring keys written";
 const FREED: &str = "freed";
 /// The limit on such keys, because every later poll reads and records all of them.
 const FREED_MAX: usize = 64;
-/// The interval between two reads that poll the expiring keys.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// The timeout of one such polling read.
+/// The timeout of a read that polls the expiring keys.
 const LOOK_WITHIN: Duration = Duration::from_millis(700);
 /// The interval at which a holder asks its client whether the lease may have expired.
 const DOUBT_EVERY_MS: u64 = 20;
@@ -60,7 +58,7 @@ pub async fn poll(world: &dyn World, client: &Client, prefix: String) {
                 return;
             }
         }
-        sleep(LOOK_EVERY).await;
+        sleep(Duration::from_millis(world.setting().poll_every_ms)).await;
     }
 }
 

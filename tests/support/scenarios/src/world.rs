@@ -56,6 +56,8 @@ pub struct Setting {
     pub ttl_ms: u64,
     /// The interval between two comparisons of a watcher's copy with a scan.
     pub compare_every_us: u64,
+    /// The pause between two reads that poll the expiring keys.
+    pub poll_every_ms: u64,
     /// How much later than promised anything may happen, because the machine is busy.
     pub stall_us: u64,
     /// Whether a wall clock may jump.
