@@ -20,8 +20,12 @@ use kontiki_tls::{Credentials, Guard, Tls};
 use kontiki_types::Error;
 use parking_lot::Mutex;
 
-use self::lookup::look_up;
-use self::names::Names;
+pub use self::activity::{Activity, unless_stalled};
+pub use self::connector::Connector;
+pub use self::http2::Http2;
+pub use self::lookup::look_up;
+pub use self::monitor::{KeepAlive, Monitored};
+pub use self::names::Names;
 use crate::options::ClientOptions;
 
 /// The whole process shares the last known addresses, because a node opens many short connections

@@ -9,12 +9,6 @@ pub use kontiki_types::pinned;
 
 pub use crate::client::health;
 pub use crate::client::rpc::{Rpc, embedded_client};
-pub use crate::dial::activity::{Activity, unless_stalled};
-pub use crate::dial::connector::Connector;
-pub use crate::dial::http2::Http2;
-pub use crate::dial::lookup::look_up;
-pub use crate::dial::monitor::{KeepAlive, Monitored};
-pub use crate::dial::names::Names;
 pub use crate::endpoint::cluster_change::{ClusterChange, Join, Joined};
 pub use crate::endpoint::delivery::Delivery;
 pub use crate::endpoint::interceptor::Interceptor;
@@ -23,4 +17,3 @@ pub use crate::endpoint::{
     Answer, Answers, Contact, EmbeddedNode, Endpoint, EndpointExt, Variant, request,
 };
 pub use crate::remote::Remote;
-pub use crate::router::retry::backoff;

@@ -6,3 +6,4 @@ pub use crate::client::toolkit::{check_delete, moving_clock_at};
 pub use crate::client::transaction::toolkit::{
     TransactionExt, is_in_transaction, outside_transactions, transact_guessing,
 };
+pub use crate::router::retry::backoff;

@@ -21,8 +21,7 @@ use http::{Method, Request, Response, Version};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use kontiki_client::dial::Io;
-use kontiki_client::rpc::{Http2, KeepAlive, Monitored};
+use kontiki_client::dial::{Http2, Io, KeepAlive, Monitored};
 use tonic::Status;
 use tonic::body::Body;
 

@@ -26,7 +26,7 @@ use futures::stream::BoxStream;
 use futures::{FutureExt, Stream, StreamExt, TryFutureExt};
 use hyper_util::rt::TokioIo;
 use kontiki_client::Dial;
-use kontiki_client::rpc::{Activity, Connector, Http2, KeepAlive, Monitored, unless_stalled};
+use kontiki_client::dial::{Activity, Connector, Http2, KeepAlive, Monitored, unless_stalled};
 use kontiki_proto::v1::peer_client::PeerClient;
 use kontiki_proto::{convert, v1};
 use kontiki_raft::{Envelope, Refusal, Transport, TransportError};

@@ -11,11 +11,9 @@ use std::time::Duration;
 
 use futures::{FutureExt as _, TryFutureExt as _};
 use kontiki_client::admin::NodeStatus;
-use kontiki_client::dial::TcpDial;
+use kontiki_client::dial::{Activity, TcpDial};
 use kontiki_client::rpc::request::{self, AdvanceClock, OpenSession, Response, TransferLeader};
-use kontiki_client::rpc::{
-    Activity, Answer, Answers, Contact, Delivery, EmbeddedNode, Endpoint, Variant,
-};
+use kontiki_client::rpc::{Answer, Answers, Contact, Delivery, EmbeddedNode, Endpoint, Variant};
 use kontiki_client::{Client, ClientOptions};
 use kontiki_proto::error::from_status;
 use kontiki_proto::v1::cluster_client::ClusterClient;

@@ -7,11 +7,9 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use kontiki_bench::{Failure, workload};
-use kontiki_client::dial::TcpDial;
+use kontiki_client::dial::{Activity, TcpDial};
 use kontiki_client::rpc::request::{OpenSession, Request, Response};
-use kontiki_client::rpc::{
-    Activity, Answer, Answers, Contact, Delivery, EmbeddedNode, Endpoint, Variant,
-};
+use kontiki_client::rpc::{Answer, Answers, Contact, Delivery, EmbeddedNode, Endpoint, Variant};
 use kontiki_client::{Client, ClientOptions};
 use kontiki_types::command::Route;
 use kontiki_types::partition::{even_boundaries, initial_partitions};

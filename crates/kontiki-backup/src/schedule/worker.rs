@@ -125,7 +125,7 @@ impl Worker {
     }
 
     fn backoff(&self) -> Duration {
-        kontiki_client::rpc::backoff(
+        kontiki_client::toolkit::backoff(
             RETRY_AFTER,
             self.schedule.policy.every.min(PAUSE_MAX),
             self.failures.saturating_sub(1),

@@ -7,7 +7,7 @@ use http::Uri;
 use http::uri::PathAndQuery;
 use hyper_util::rt::TokioIo;
 use kontiki_client::admin::Credentials;
-use kontiki_client::rpc::{Activity, Http2, KeepAlive, Monitored, unless_stalled};
+use kontiki_client::dial::{Activity, Http2, KeepAlive, Monitored, unless_stalled};
 use kontiki_client::{Certificates, Dial};
 use kontiki_types::{Error, ErrorKind};
 use prost::Message;

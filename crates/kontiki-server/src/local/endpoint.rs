@@ -6,10 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use kontiki_client::dial::Activity;
 use kontiki_client::rpc::request::{Request, Response};
-use kontiki_client::rpc::{
-    Activity, Answer, Answers, Contact, Delivery, EmbeddedNode, Endpoint, Variant,
-};
+use kontiki_client::rpc::{Answer, Answers, Contact, Delivery, EmbeddedNode, Endpoint, Variant};
 use kontiki_types::command::{Committed, Route};
 use kontiki_types::pinned::{Answer as PinnedAnswer, Call as PinnedCall, Query};
 use kontiki_types::report::{CallReport, Stage};

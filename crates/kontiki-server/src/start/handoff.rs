@@ -8,10 +8,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kontiki_client::dial::Activity;
 use kontiki_client::rpc::request::{Request, Response};
-use kontiki_client::rpc::{
-    Activity, Answer, Answers, Contact, Delivery, EmbeddedNode, Endpoint, Variant,
-};
+use kontiki_client::rpc::{Answer, Answers, Contact, Delivery, EmbeddedNode, Endpoint, Variant};
 use kontiki_types::command::Route;
 use kontiki_types::txn::{Branch, ReadRange, TurnRequest, Txn};
 use kontiki_types::watch::Subscription;

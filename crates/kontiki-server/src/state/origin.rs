@@ -4,7 +4,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 
-use kontiki_client::rpc::Activity;
+use kontiki_client::dial::Activity;
 use kontiki_tls::Leaf;
 use kontiki_types::access::{Caller, OnBehalf, Proof, ROOT};
 use tokio::sync::{Notify, Semaphore};

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
+use kontiki_client::dial::Activity;
 use kontiki_client::rpc::{
-    Activity, Answer, Answers, Contact, Delivery, EmbeddedNode, Endpoint, Interceptor, Variant,
-    request,
+    Answer, Answers, Contact, Delivery, EmbeddedNode, Endpoint, Interceptor, Variant, request,
 };
 use kontiki_types::command::Route;
 use kontiki_types::txn::{Branch, ReadRange, TurnRequest, Txn};

@@ -218,7 +218,7 @@ struct Resolver;
 impl Resolve for Resolver {
     fn resolve(&self, name: Name) -> Resolving {
         // reqwest replaces port 0 by that of the URL.
-        let found = kontiki_client::rpc::look_up(format!("{}:0", name.as_str()));
+        let found = kontiki_client::dial::look_up(format!("{}:0", name.as_str()));
         Box::pin(async move { Ok(Box::new(found.await?.into_iter()) as Addrs) })
     }
 }

@@ -162,8 +162,12 @@ impl HttpService for Retrying {
                     request.uri().host().unwrap_or_default()
                 );
             }
-            sleep(kontiki_client::rpc::backoff(PAUSE_MIN, BRIEF.min(self.timeout / 4), failures))
-                .await;
+            sleep(kontiki_client::toolkit::backoff(
+                PAUSE_MIN,
+                BRIEF.min(self.timeout / 4),
+                failures,
+            ))
+            .await;
             failures += 1;
         }
     }

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_client::Client;
+use kontiki_client::rpc::EndpointExt as _;
 use kontiki_client::rpc::request::GetStatus;
-use kontiki_client::rpc::{EndpointExt as _, backoff};
+use kontiki_client::toolkit::backoff;
 use tokio::time::sleep;
 
 use crate::state::{Cause, Event, MapCopy, Network, OwnIdentity, SNAPSHOT_RECIPES, Standing};

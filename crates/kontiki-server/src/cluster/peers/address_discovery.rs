@@ -24,8 +24,9 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use kontiki_client::admin::NodeStatus;
+use kontiki_client::rpc::EndpointExt as _;
 use kontiki_client::rpc::request::{GetMap, GetStatus};
-use kontiki_client::rpc::{EndpointExt as _, backoff};
+use kontiki_client::toolkit::backoff;
 use kontiki_types::{NodeInfo, PartitionMap};
 use tokio::time::Instant;
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kontiki_client::rpc::backoff;
+use kontiki_client::toolkit::backoff;
 use kontiki_types::Bytes;
 use tokio::time::Instant;
 

@@ -12,7 +12,7 @@ mod verdict;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use kontiki_client::rpc::backoff;
+use kontiki_client::toolkit::backoff;
 use kontiki_placement::change;
 use kontiki_raft::{Dormancy, Group};
 use kontiki_types::check::{CheckState, ROUND_PPM};

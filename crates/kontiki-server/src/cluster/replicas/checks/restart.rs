@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kontiki_client::rpc::backoff;
+use kontiki_client::toolkit::backoff;
 use kontiki_raft::Group;
 use kontiki_types::{Bytes, CallError, NodeId, PartitionId};
 use tokio::time::{Instant, timeout};
