@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_types::access::OnBehalf;
-use kontiki_types::{CallError, NodeId, PartitionId, Reject, Retry};
+use kontiki_types::{CallError, Fault, NodeId, PartitionId, Reject, Retry};
 use tokio::time::Instant;
 use tracing::Span;
 
@@ -90,6 +90,8 @@ pub(super) struct History {
     pub(super) last_error: Option<Box<CallError>>,
     /// The error that preceded the latest redirects, if the last attempt was redirected.
     before_redirect: Option<Box<CallError>>,
+    /// The last fault that a node has reported. It names a remedy, which a later timeout does not.
+    fault: Option<Box<Fault>>,
     /// Whether an attempt so far may have been applied.
     pub(super) may_be_applied: bool,
 }
@@ -204,6 +206,9 @@ impl Call {
     pub(super) fn note_error(&mut self, error: CallError) {
         let is_redirect =
             matches!(error, CallError::Retry(Retry::NotLeader { leader: Some(_), .. }));
+        if let CallError::Fault(fault) = &error {
+            self.history.fault = Some(Box::new(fault.clone()));
+        }
         let earlier = self.history.last_error.replace(Box::new(error));
         self.history.before_redirect =
             self.history.before_redirect.take().or(earlier).filter(|_| is_redirect);
@@ -258,7 +263,12 @@ impl Call {
         let timeout = Duration::from_millis(
             self.timeout.as_micros().div_ceil(1000).try_into().unwrap_or(u64::MAX),
         );
-        let last = self.last();
+        let mut last = self.last();
+        if let Some(fault) = &self.history.fault
+            && !matches!(self.history.last_error.as_deref(), Some(CallError::Fault(_)))
+        {
+            last = format!("{last}; before that: {fault}");
+        }
         let reason = match self.history.attempts {
             0 | 1 => format!("no answer within {timeout:?}: {last}"),
             count => {
@@ -324,5 +334,22 @@ impl Call {
             ));
         }
         error
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_timeout_at_the_deadline_does_not_hide_an_earlier_fault() {
+        let mut call = Call::new(Duration::from_secs(1));
+        call.note_error(Fault::corrupt("the engine", Fault::DAMAGE_ADVICE).into());
+        assert_eq!(call.expired().to_string().matches(Fault::DAMAGE_ADVICE).count(), 1);
+
+        call.note_error(CallError::unavailable("the attempt has timed out"));
+        let message = call.expired().to_string();
+        assert!(message.contains("the attempt has timed out"), "{message}");
+        assert!(message.contains(Fault::DAMAGE_ADVICE), "{message}");
     }
 }
