@@ -4,6 +4,6 @@
 
 pub use crate::client::toolkit::{check_delete, moving_clock_at};
 pub use crate::client::transaction::toolkit::{
-    TransactionExt, is_in_transaction, outside_transactions, transact_guessing,
+    TransactionExt, is_in_transaction, outside_transactions, transact_guessing, transact_reading,
 };
 pub use crate::router::retry::backoff;

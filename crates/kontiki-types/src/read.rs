@@ -147,6 +147,9 @@ pub struct ReadReply {
     pub clock: Version,
     /// How old the replica's data may be, in ms; 0 for linearizable reads.
     pub age_ms: u64,
+    /// Whether the read saw the partition's newest state, and that had no write intent. Every row
+    /// that appears later then has a version above `clock`.
+    pub is_settled: bool,
     /// The data.
     pub data: ReadData,
 }

@@ -201,7 +201,12 @@ impl Shared {
         if rows == u64::from(scan.rows_max) {
             return self.page(route, level, scan, timeout).await;
         }
-        Ok(ReadReply { clock, age_ms, data: ReadData::Count { rows, resume: None } })
+        Ok(ReadReply {
+            clock,
+            age_ms,
+            is_settled: false,
+            data: ReadData::Count { rows, resume: None },
+        })
     }
 
     /// Reads changes through an unrouted stream, and returns all of them as one page.
@@ -234,7 +239,12 @@ impl Shared {
             };
             changes.extend(more);
         }
-        Ok(ReadReply { clock, age_ms: 0, data: ReadData::Changes { changes, resume: None } })
+        Ok(ReadReply {
+            clock,
+            age_ms: 0,
+            is_settled: false,
+            data: ReadData::Changes { changes, resume: None },
+        })
     }
 
     /// Emulates a request for one page by running a complete scan with the page's row limit. Scans
@@ -270,7 +280,7 @@ impl Shared {
         let full = rows.len() >= scan.rows_max as usize;
         let last = rows.last().filter(|_| full).map(|row| row.key.clone());
         let resume = last.map(|last| if scan.reverse { last } else { key::successor(&last) });
-        Ok(ReadReply { clock, age_ms, data: ReadData::Page { rows, resume } })
+        Ok(ReadReply { clock, age_ms, is_settled: false, data: ReadData::Page { rows, resume } })
     }
 }
 

@@ -68,6 +68,7 @@ impl Endpoint for Willing {
         now(Ok(ReadReply {
             clock: VERSION,
             age_ms: 0,
+            is_settled: true,
             data: ReadData::Values(keys.into_iter().map(row).collect()),
         }))
     }

@@ -20,11 +20,36 @@ struct State {
     replies: BTreeMap<PartitionId, (Route, Version)>,
     /// An upper bound on the versions of the writes that the run knows of.
     newest: Version,
+    basis: Basis,
+}
+
+/// The state that a run's first read has seen.
+#[derive(Clone, Copy, Default)]
+enum Basis {
+    /// The run has not read yet.
+    #[default]
+    Unread,
+    /// That state had this clock and no write intent, and all replies have had this route.
+    Settled(Route, Version),
+    /// Versions do not show whether later reads agree with that state.
+    Unsettled,
 }
 
 impl Confirmed {
-    pub(super) fn insert(&self, route: Route, clock: Version) {
-        self.0.lock().replies.insert(route.partition, (route, clock));
+    pub(super) fn insert(&self, route: Route, clock: Version, is_settled: bool) {
+        let mut state = self.0.lock();
+        state.replies.insert(route.partition, (route, clock));
+        state.basis = match state.basis {
+            Basis::Unread if is_settled => Basis::Settled(route, clock),
+            Basis::Settled(first, clock) if first == route => Basis::Settled(first, clock),
+            _ => Basis::Unsettled,
+        };
+    }
+
+    /// Returns whether all reads of the run hold in the state that its first read has seen.
+    pub(crate) fn is_one_state(&self) -> bool {
+        let state = self.0.lock();
+        matches!(state.basis, Basis::Settled(_, clock) if state.newest <= clock)
     }
 
     pub(crate) fn holds(&self, route: Route) -> bool {
@@ -82,15 +107,33 @@ mod tests {
         let route = Route { partition: PartitionId(2), epoch: Epoch { conf: 1, bounds: 1 } };
         let confirmed = Confirmed::default();
 
-        confirmed.insert(route, Version(7));
+        confirmed.insert(route, Version(7), true);
         confirmed.forget_below(Version(7));
         let Some(ReadLevel::AtLeast(token)) = confirmed.take(route) else { panic!("it holds") };
         assert_eq!(token.at(route.partition), Version(7));
         assert_eq!(confirmed.level(route), None, "a second attempt asks a quorum");
 
-        confirmed.insert(route, Version(7));
+        confirmed.insert(route, Version(7), true);
         assert_eq!(confirmed.level(Route { epoch: Epoch { conf: 1, bounds: 2 }, ..route }), None);
         confirmed.forget_below(Version(8));
         assert_eq!(confirmed.level(route), None);
+    }
+
+    #[test]
+    fn reads_are_of_one_state_unless_an_intent_a_newer_write_or_another_route_intervenes() {
+        let route = Route { partition: PartitionId(2), epoch: Epoch { conf: 1, bounds: 1 } };
+        let merged = Route { epoch: Epoch { conf: 1, bounds: 2 }, ..route };
+        for (is_settled, second, newest, expected) in [
+            (true, route, 7, true),
+            (false, route, 7, false),
+            (true, route, 8, false),
+            (true, merged, 7, false),
+        ] {
+            let confirmed = Confirmed::default();
+            confirmed.insert(route, Version(7), is_settled);
+            confirmed.insert(second, Version(9), true);
+            confirmed.note_write(Version(newest));
+            assert_eq!(confirmed.is_one_state(), expected, "{is_settled}, {second:?}, {newest}");
+        }
     }
 }

@@ -410,7 +410,7 @@ impl Router {
     /// Like [`Router::served`], for a reply that confirms its partition to the call's transaction.
     fn confirmed(&self, call: &Call, target: &Target, reply: ReadReply) -> Served {
         if let Some(confirmed) = &call.read.confirmed {
-            confirmed.insert(target.route, reply.clock);
+            confirmed.insert(target.route, reply.clock, reply.is_settled);
         }
         self.served(target, reply)
     }

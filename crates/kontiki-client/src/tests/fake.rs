@@ -557,6 +557,6 @@ impl State {
                 partition.changes(asked, at)
             }
         };
-        Ok(ReadReply { clock: Version(clock), age_ms, data })
+        Ok(ReadReply { clock: Version(clock), age_ms, is_settled: false, data })
     }
 }

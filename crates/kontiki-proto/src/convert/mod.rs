@@ -183,6 +183,7 @@ pub fn header(from: Answerer, clock: Version, age_ms: u64) -> v1::ResponseHeader
         age_ms,
         token: None,
         namespace_id: 0,
+        settled: false,
     }
 }
 
@@ -199,6 +200,7 @@ pub fn header_with_token(node: NodeId, token: &Token, age_ms: u64) -> v1::Respon
         age_ms,
         token: Some(token_to(token)),
         namespace_id: 0,
+        settled: false,
     }
 }
 

@@ -252,6 +252,7 @@ fn header_of(from: Answerer, reply: &ReadReply) -> Option<v1::ResponseHeader> {
     };
     Some(v1::ResponseHeader {
         namespace_id: space.field(),
+        settled: reply.is_settled,
         ..header(from, reply.clock, reply.age_ms)
     })
 }
@@ -312,8 +313,9 @@ pub fn clock_response(from: Answerer, clock: Version, age_ms: u64) -> v1::ClockR
 }
 
 fn reply(header: Option<v1::ResponseHeader>, data: ReadData) -> Result<ReadReply, CallError> {
-    let header = header.ok_or_else(|| missing("header"))?;
-    Ok(ReadReply { clock: Version(header.clock), age_ms: header.age_ms, data })
+    let v1::ResponseHeader { clock, age_ms, settled, .. } =
+        header.ok_or_else(|| missing("header"))?;
+    Ok(ReadReply { clock: Version(clock), age_ms, is_settled: settled, data })
 }
 
 /// Extracts the reply from the response to a routed `Get`.

@@ -173,11 +173,12 @@ proptest! {
     fn read_replies_come_back(
         clock in version(),
         age_ms: u64,
+        is_settled: bool,
         values in vec(option::of(a_row()), 1..5),
         rows in vec(a_row(), 0..5),
         resume in option::of(internal())
     ) {
-        let reply = |data| ReadReply { clock, age_ms, data };
+        let reply = |data| ReadReply { clock, age_ms, is_settled, data };
         let one = reply(ReadData::Values(vec![values[0].clone()]));
         let wire = over_the_wire(&get_response(FROM, one.clone()).expect("default namespace"));
         prop_assert_eq!(reply_of_get(wire).expect("complete"), one);
@@ -192,7 +193,8 @@ proptest! {
         let wire = over_the_wire(&scan_response(FROM, page.clone()).expect("default namespace"));
         prop_assert_eq!(reply_of_scan(wire).expect("complete"), page);
         let wire = over_the_wire(&clock_response(FROM, clock, age_ms));
-        prop_assert_eq!(reply_of_clock(wire).expect("complete"), reply(ReadData::Clock));
+        let expected = ReadReply { is_settled: false, ..reply(ReadData::Clock) };
+        prop_assert_eq!(reply_of_clock(wire).expect("complete"), expected);
     }
 
     #[test]

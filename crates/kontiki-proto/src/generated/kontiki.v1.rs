@@ -131,6 +131,10 @@ pub struct ResponseHeader {
     /// `default`.
     #[prost(uint32, tag = "6")]
     pub namespace_id: u32,
+    /// For smart clients only. If set, the read saw the partition's newest state, and that had no write intent. Every row that appears
+    /// later then has a version above `clock`.
+    #[prost(bool, tag = "7")]
+    pub settled: bool,
 }
 /// Reads one key.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _};
-use kontiki_client::toolkit::{TransactionExt as _, transact_guessing};
+use kontiki_client::toolkit::{TransactionExt as _, transact_reading};
 use kontiki_client::{Client, ScanOptions, Transaction};
 use kontiki_types::{Error, ErrorKind, ReadLevel, Reject, Row, Version, key};
 
@@ -383,7 +383,7 @@ impl RawTable {
     ) -> BoxFuture<'a, Result<Option<Row>, Error>> {
         Box::pin(async move {
             let look_up = async |tx: &mut Transaction| self.look_up_in(tx, index, entry_key).await;
-            Ok(transact_guessing(&self.client, look_up).await?.0)
+            transact_reading(&self.client, [entry_key, &self.schema_key], look_up).await
         })
     }
 
@@ -391,13 +391,14 @@ impl RawTable {
     /// not short after all, or if a write has interfered.
     async fn read_once<T>(
         &self,
+        entries: &Span,
         query: impl AsyncFnOnce(&mut Transaction) -> Result<Option<T>, Error> + Clone,
     ) -> Result<Option<T>, Error> {
         let has_run = &AtomicBool::new(false);
-        let result = transact_guessing(&self.client, async move |tx| {
+        transact_reading(&self.client, [&entries.start, &self.schema_key], async move |tx| {
             if has_run.swap(true, Relaxed) { Ok(None) } else { query(tx).await }
-        });
-        Ok(result.await?.0)
+        })
+        .await
     }
 
     /// Reads a few entries and their rows. Returns `None` if the query needs a snapshot.
@@ -409,7 +410,7 @@ impl RawTable {
         if span.skip > 0 {
             return Box::pin(async { Ok(None) });
         }
-        Box::pin(self.read_once(async move |tx| self.short_lookup_in(tx, index, span).await))
+        Box::pin(self.read_once(span, async move |tx| self.short_lookup_in(tx, index, span).await))
     }
 
     async fn short_lookup_in(
@@ -603,7 +604,7 @@ impl RawTable {
             }
 
             let short = Span { limit: span.limit.min(SHORT_ENTRIES_MAX), ..span.clone() };
-            let counted = self.read_once(async |tx| {
+            let counted = self.read_once(&span, async |tx| {
                 let count =
                     self.count_found(Source::Transaction(tx), &index, short.clone()).await?;
                 Ok((count < short.limit || short.limit == span.limit).then_some(count))

@@ -141,6 +141,29 @@ fn a_reader_of_one_partition_notices_a_commit_that_resolves_below_its_clock() {
 }
 
 #[test]
+fn a_reader_that_has_seen_nothing_newer_than_its_first_read_needs_no_validation() {
+    play(async |cluster, client| {
+        let rival = cluster.client().await?;
+        for (is_second_changed, expected) in [(false, ("old", "old", 1)), (true, ("new", "new", 2))]
+        {
+            client.write(WriteBatch::new().put("y", "old").put("z", "old")).await?;
+            let runs = Cell::new(0);
+            let reads = async |tx: &mut Transaction| {
+                let y = tx.get("y").await?.expect("it exists").value;
+                if runs.replace(runs.get() + 1) == 0 {
+                    let second = if is_second_changed { "z" } else { "y" };
+                    rival.write(WriteBatch::new().put("y", "new").put(second, "new")).await?;
+                }
+                Ok((y, tx.get("z").await?.expect("it exists").value))
+            };
+            let (y, z) = client.transact(reads).await?;
+            assert_eq!((y, z, runs.get()), (expected.0.into(), expected.1.into(), expected.2));
+        }
+        Ok(())
+    });
+}
+
+#[test]
 fn a_transaction_that_runs_out_of_time_says_so_and_counts_its_reads() {
     play(async |_, client| {
         let slow = async |tx: &mut Transaction| {

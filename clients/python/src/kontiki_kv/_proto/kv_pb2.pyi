@@ -84,20 +84,22 @@ class RequestId(_message.Message):
     def __init__(self, session: _Optional[_Union[Session, _Mapping]] = ..., sequence: _Optional[int] = ..., acknowledged_below: _Optional[int] = ...) -> None: ...
 
 class ResponseHeader(_message.Message):
-    __slots__ = ("node_id", "partition_id", "clock", "age_ms", "token", "namespace_id")
+    __slots__ = ("node_id", "partition_id", "clock", "age_ms", "token", "namespace_id", "settled")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_ID_FIELD_NUMBER: _ClassVar[int]
     CLOCK_FIELD_NUMBER: _ClassVar[int]
     AGE_MS_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
+    SETTLED_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     partition_id: int
     clock: int
     age_ms: int
     token: Token
     namespace_id: int
-    def __init__(self, node_id: _Optional[int] = ..., partition_id: _Optional[int] = ..., clock: _Optional[int] = ..., age_ms: _Optional[int] = ..., token: _Optional[_Union[Token, _Mapping]] = ..., namespace_id: _Optional[int] = ...) -> None: ...
+    settled: bool
+    def __init__(self, node_id: _Optional[int] = ..., partition_id: _Optional[int] = ..., clock: _Optional[int] = ..., age_ms: _Optional[int] = ..., token: _Optional[_Union[Token, _Mapping]] = ..., namespace_id: _Optional[int] = ..., settled: bool = ...) -> None: ...
 
 class GetRequest(_message.Message):
     __slots__ = ("key", "level", "route", "namespace", "namespace_id")

@@ -26,6 +26,21 @@ pub async fn transact_guessing<T, E: From<Error>>(
     client.run(Mode::Guess, body).await
 }
 
+/// Runs a library's closure that only reads, between the keys `first` and `last`, with one round
+/// trip to a quorum. Across partitions, that takes [a guess](transact_guessing).
+pub async fn transact_reading<T>(
+    client: &Client,
+    [first, last]: [&[u8]; 2],
+    body: impl AsyncFnOnce(&mut Transaction) -> Result<T, Error> + Clone,
+) -> Result<T, Error> {
+    let is_together = {
+        let view = client.router().view();
+        let home = |key| view.map.index_of(&key::internal(client.namespace, key));
+        home(first) == home(last)
+    };
+    Ok(client.run(if is_together { Mode::Confirmed } else { Mode::Guess }, body).await?.0)
+}
+
 /// Returns whether the caller is the closure of one of this client's transactions, whose writes are
 /// checked.
 pub fn is_in_transaction(client: &Client) -> bool {
