@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
+use kontiki_client::toolkit::transact_reading;
 use kontiki_client::{Client, ScanOptions, Transaction, WriteBatch};
 use kontiki_testing::Outcome;
 use kontiki_types::txn::{Part, StepReply, TxnStep};
@@ -104,7 +105,13 @@ fn a_closure_never_sees_half_of_an_unresolved_commit() {
 /// The commit of `z` begins after `y` was overwritten, but gets a version below the read of `y`.
 #[test]
 fn a_reader_of_one_partition_notices_a_commit_that_resolves_below_its_clock() {
-    play(async |cluster, client| {
+    for is_lookup in [false, true] {
+        resolve_below_the_clock(is_lookup);
+    }
+}
+
+fn resolve_below_the_clock(is_lookup: bool) {
+    play(async move |cluster, client| {
         let now = client.put("y", "old").await?;
         let commit = abandoned::prepare(&client, "a", "z", "1").await?;
         let ahead = cluster.client().await?;
@@ -122,7 +129,13 @@ fn a_reader_of_one_partition_notices_a_commit_that_resolves_below_its_clock() {
                 }
                 Ok((y, tx.get("z").await?.map(|row| row.value)))
             };
-            node.client().transact(reads).await
+            let client = node.client();
+            client.refresh_map().await?;
+            if is_lookup {
+                transact_reading(&client, [b"y", b"z"], reads).await
+            } else {
+                client.transact(reads).await
+            }
         });
         let writing = async {
             meeting.wait().await;
@@ -141,7 +154,7 @@ fn a_reader_of_one_partition_notices_a_commit_that_resolves_below_its_clock() {
 }
 
 #[test]
-fn a_reader_that_has_seen_nothing_newer_than_its_first_read_needs_no_validation() {
+fn a_lookup_that_has_seen_nothing_newer_than_its_first_read_needs_no_validation() {
     play(async |cluster, client| {
         let rival = cluster.client().await?;
         for (is_second_changed, expected) in [(false, ("old", "old", 1)), (true, ("new", "new", 2))]
@@ -156,7 +169,7 @@ fn a_reader_that_has_seen_nothing_newer_than_its_first_read_needs_no_validation(
                 }
                 Ok((y, tx.get("z").await?.expect("it exists").value))
             };
-            let (y, z) = client.transact(reads).await?;
+            let (y, z) = transact_reading(&client, [b"y", b"z"], reads).await?;
             assert_eq!((y, z, runs.get()), (expected.0.into(), expected.1.into(), expected.2));
         }
         Ok(())

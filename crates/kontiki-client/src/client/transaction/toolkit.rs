@@ -38,7 +38,7 @@ pub async fn transact_reading<T>(
         let home = |key| view.map.index_of(&key::internal(client.namespace, key));
         home(first) == home(last)
     };
-    Ok(client.run(if is_together { Mode::Confirmed } else { Mode::Guess }, body).await?.0)
+    Ok(client.run(if is_together { Mode::Lookup } else { Mode::Guess }, body).await?.0)
 }
 
 /// Returns whether the caller is the closure of one of this client's transactions, whose writes are

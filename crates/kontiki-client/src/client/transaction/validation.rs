@@ -151,8 +151,8 @@ impl Transaction {
             Mode::Snapshot if self.snapshot.as_ref().is_some_and(is_covered) => None,
             Mode::Stale if !self.meant_to_write() => None,
             Mode::Confirmed | Mode::Snapshot if is_one_get => None,
-            Mode::Confirmed if self.confirmed.is_one_state() => None,
-            Mode::Confirmed => Some(Recency::OfReads),
+            Mode::Lookup if self.confirmed.is_one_state() => None,
+            Mode::Confirmed | Mode::Lookup => Some(Recency::OfReads),
             Mode::Guess | Mode::Snapshot | Mode::Stale => Some(Recency::Linearizable),
         };
         match recency {
