@@ -111,14 +111,14 @@ impl Step {
     }
 }
 
-/// Splits a shell block into its commands. Indented lines, and the end of a loop or a subshell,
+/// Splits a shell block into its commands. Indented lines, and the end of a compound command,
 /// continue a command.
 pub(crate) fn steps(block: &str) -> Vec<Step> {
     let mut found: Vec<Step> = Vec::new();
     for line in block.lines() {
         let (code, comment) = line.split_once("# ").unwrap_or((line, ""));
         let code = code.trim_end();
-        if !code.is_empty() && !code.starts_with([' ', ')']) && code != "done" {
+        if !code.is_empty() && !code.starts_with([' ', ')']) && !["done", "fi"].contains(&code) {
             found.push(Step::default());
         }
         let Some(step) = found.last_mut() else { continue };

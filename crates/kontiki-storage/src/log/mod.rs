@@ -32,8 +32,7 @@
 //!   segment's header, so a missing file is never mistaken for a recycled one. `relocation` frees
 //!   later segments while an earlier one is needed.
 //!
-//! The byte layouts are described in `header`, `frame` and `record`, and together in
-//! `docs/internals/formats/raft-log.md`.
+//! The byte layouts are described in `header`, `frame` and `record`.
 //!
 //! **Invariant:** this module uses no thread, clock or random number. `&mut` ensures a single
 //! writer.
