@@ -81,6 +81,7 @@ impl Group {
     pub async fn catch_up_on(&self, keys: Spans, expired: impl Fn(u64)) -> Result<(), CallError> {
         if self.counts_standstills()
             && self.confirm(STEP_WITHIN).await.is_ok()
+            && self.reader().ends().lock().has_had_ttls()
             && matches!(self.delete_overdue_page(keys, &expired).await, Ok(None))
         {
             return Ok(());
