@@ -214,7 +214,7 @@ impl Local {
         }
 
         // Read. If the route is stale, the rejection tells the caller which partitions hold the
-        // keys now.
+        // keys now. A linearizable reply confirms the whole route to its transaction.
         let reply = match follower_rules {
             Some(rules_version) => {
                 Box::pin(group.read_as_follower(read, rules_version, wait)).await
@@ -222,7 +222,7 @@ impl Local {
             None if self.on_follower => group.read_if_ready(level, read, wait).await,
             None => group.read(level, read, wait).await,
         };
-        let reply = if *read == Read::Clock {
+        let reply = if *read == Read::Clock || *level == ReadLevel::Linearizable {
             self.of_whole(&group, route, reply)
         } else {
             self.with_successors(&group, route, reply)

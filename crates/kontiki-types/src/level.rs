@@ -64,6 +64,9 @@ impl Level {
     /// The mark of a table whose indexes have no stale entries. Every node removes it before an
     /// older client writes to that table.
     pub const TABLE_MARKS: Self = Self(19);
+    /// Every node refuses a linearizable read if its partition has split while the read waited. A
+    /// transaction can therefore rely on that read for the partition's other keys.
+    pub const CONFIRMED_ROUTES: Self = Self(19);
 
     /// Says why a cluster at this level, which is below the floor, does not serve.
     pub fn below_floor(self) -> String {
