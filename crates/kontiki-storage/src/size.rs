@@ -164,11 +164,6 @@ impl Size {
     }
 }
 
-/// Measures `range` once, with [`Precision::Thorough`]. Blocks.
-pub fn estimate(engine: &dyn Engine, range: &KeyRange) -> Result<Size, Fault> {
-    measure(engine, range, Precision::Thorough, 0, &|| false)
-}
-
 /// Measures the data in `range`, bypassing the block cache. Each seed samples other positions.
 /// Blocks, but fails soon after `is_cancelled` returns `true`.
 pub fn measure(

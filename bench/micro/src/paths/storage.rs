@@ -9,7 +9,7 @@ use kontiki_bench::workload::Source;
 use kontiki_storage::disk::FileDisk;
 use kontiki_storage::engine::{
     Batch, CacheBudget, Cursor, Engine, EngineStats, Horizons, MemoryEngine, Part, RocksEngine,
-    RocksOptions, Sample, Stage, View,
+    RocksOptions, Stage, View,
 };
 use kontiki_storage::log::{Log, LogOptions, Record};
 use kontiki_storage::machine::{Entry, Machine, MachineReader};
@@ -311,10 +311,6 @@ impl Engine for Forgetful {
 
     fn parts(&self, from: &[u8], to: &[u8], part_bytes: u64) -> Result<Vec<Part>, Fault> {
         self.0.parts(from, to, part_bytes)
-    }
-
-    fn sample(&self, from: &[u8], to: &[u8], records_max: usize) -> Result<Sample, Fault> {
-        self.0.sample(from, to, records_max)
     }
 
     fn compact(&self, from: &[u8], to: &[u8]) -> Result<(), Fault> {

@@ -109,8 +109,6 @@ pub struct LogStats {
     pub entries: u64,
     /// The total size of the retained entries in bytes.
     pub entries_bytes: u64,
-    /// The number of log write requests made durable so far.
-    pub durable_ticket: u64,
     /// How many times a group's log has been trimmed since the node started.
     pub trims: u64,
     /// The number of engine flushes requested since the node started, for trimming and other
@@ -583,7 +581,6 @@ impl Groups {
             segments: self.reader.segments(),
             entries: kept.iter().map(|kept| kept.entries).sum(),
             entries_bytes: kept.iter().map(|kept| kept.bytes).sum(),
-            durable_ticket: self.queue.durable(),
             trims: self.trims.load(Ordering::Relaxed),
             flushes,
             fsync_us: self.fsync_us(),

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use kontiki_client::rpc::request::ChangeCluster;
 use kontiki_client::rpc::{ClusterChange, EndpointExt as _, Join};
 use kontiki_storage::engine::{
-    Batch, CacheBudget, Cursor, Engine, EngineStats, Health, Horizons, MemoryEngine, Part, Sample,
-    Stage, View,
+    Batch, CacheBudget, Cursor, Engine, EngineStats, Health, Horizons, MemoryEngine, Part, Stage,
+    View,
 };
 use kontiki_types::{Fault, Level, NodeId, StoreId};
 use parking_lot::{Condvar, Mutex};
@@ -101,10 +101,6 @@ impl Engine for Gated {
 
     fn parts(&self, from: &[u8], to: &[u8], part_bytes: u64) -> Result<Vec<Part>, Fault> {
         self.engine.parts(from, to, part_bytes)
-    }
-
-    fn sample(&self, from: &[u8], to: &[u8], records_max: usize) -> Result<Sample, Fault> {
-        self.engine.sample(from, to, records_max)
     }
 
     fn compact(&self, from: &[u8], to: &[u8]) -> Result<(), Fault> {

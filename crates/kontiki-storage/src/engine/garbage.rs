@@ -15,11 +15,6 @@ const DRAWS: [u64; 2] = [12, 96];
 /// would cost as much.
 const DRAW_BYTES: u64 = 64 * 1024;
 
-/// A [`Sample`] ends once it has this many bytes and at least [`RECORDS_MIN`] records. Otherwise,
-/// sampling a range of large values would read all of its data.
-const SAMPLE_BYTES: u64 = 256 * 1024;
-const RECORDS_MIN: usize = 16;
-
 /// A part of a range: the keys in `[from, to)` and their approximate size on disk. An empty `to`
 /// means no upper bound.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -148,35 +143,16 @@ fn sift(
     Ok(found)
 }
 
-/// The result of sampling consecutive records to see how many are obsolete.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Sample {
+/// The consecutive records that were read, and how many of them are obsolete.
+#[derive(Default)]
+struct Sample {
     /// The bytes of the sampled keys and values.
-    pub read_bytes: u64,
+    read_bytes: u64,
     /// How many of those bytes a compaction would drop.
-    pub dead_bytes: u64,
+    dead_bytes: u64,
 }
 
 impl Sample {
-    /// Samples up to `records_max` records, starting at `from`. Takes fewer if they are large.
-    pub(super) fn take(
-        cursor: &mut dyn Cursor,
-        from: &[u8],
-        sieve: &mut Sieve,
-        records_max: usize,
-    ) -> Result<Self, Fault> {
-        let mut sample = Self::default();
-        cursor.seek(from)?;
-        for records in 0..records_max {
-            if !cursor.valid() || (records >= RECORDS_MIN && sample.read_bytes >= SAMPLE_BYTES) {
-                break;
-            }
-            sample.add(cursor, sieve);
-            cursor.next()?;
-        }
-        Ok(sample)
-    }
-
     fn add(&mut self, cursor: &dyn Cursor, sieve: &mut Sieve) {
         let bytes = sampler::record_bytes(cursor);
         self.read_bytes += bytes;
@@ -246,19 +222,6 @@ mod tests {
         assert_eq!(
             shown(&divide(b"a", b"z", &files(&[("a", 20), ("a", 20), ("b", 1)]), 10)),
             "a-b:40 b-z:1"
-        );
-    }
-
-    #[test]
-    fn a_sample_of_large_values_takes_few_of_them() {
-        use crate::engine::{Batch, MemoryEngine};
-        let engine = MemoryEngine::new();
-        let mut batch = Batch::new();
-        (0..=u8::MAX).for_each(|number| batch.put(&[b'k', number], &[0; 32 * 1024]));
-        engine.write(&batch).expect("writes");
-        assert_eq!(
-            engine.sample(b"k", b"l", 512).expect("reads").read_bytes,
-            RECORDS_MIN as u64 * (2 + 32 * 1024)
         );
     }
 }

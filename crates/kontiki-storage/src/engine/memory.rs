@@ -25,8 +25,8 @@ use super::horizons::Pin;
 use super::replaced::Spans;
 use super::stage::Ranges;
 use super::{
-    Batch, CacheBudget, Change, Cursor, Engine, EngineStats, Horizons, Part, Sample, Stage, View,
-    garbage, tombstones,
+    Batch, CacheBudget, Change, Cursor, Engine, EngineStats, Horizons, Part, Stage, View, garbage,
+    tombstones,
 };
 use crate::schema;
 use crate::simulation;
@@ -348,11 +348,6 @@ impl Engine for MemoryEngine {
         let records: Vec<_> =
             inside.map(|(key, value)| (key.to_vec(), (key.len() + value.len()) as u64)).collect();
         Ok(garbage::divide(from, to, &records, part_bytes))
-    }
-
-    fn sample(&self, from: &[u8], to: &[u8], records_max: usize) -> Result<Sample, Fault> {
-        let mut cursor = self.cursor(from, to)?;
-        Sample::take(&mut *cursor, from, &mut self.shared.horizons.sieve(), records_max)
     }
 
     fn compact(&self, from: &[u8], to: &[u8]) -> Result<(), Fault> {

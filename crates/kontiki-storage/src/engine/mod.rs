@@ -40,7 +40,7 @@ use kontiki_types::Fault;
 pub use crate::disk::{CallAges, CallSlot};
 pub use batch::{Batch, Change};
 pub use cache_budget::{Cache, CacheBudget};
-pub use garbage::{Garbage, Part, Sample};
+pub use garbage::{Garbage, Part};
 pub use horizons::Horizons;
 pub use memory::MemoryEngine;
 pub use options::RocksOptions;
@@ -177,11 +177,6 @@ pub trait Engine: Send + Sync + 'static {
     /// that must proceed incrementally. Returns at least one part. Sizes are estimated from
     /// metadata, without reading the data.
     fn parts(&self, from: &[u8], to: &[u8], part_bytes: u64) -> Result<Vec<Part>, Fault>;
-
-    /// Reads the first `records_max` records of `[from, to)`, and reports how much of them a
-    /// compaction starting now would drop. Reads fewer records if they are large. The result says
-    /// nothing about the rest of the range; see [`Garbage`].
-    fn sample(&self, from: &[u8], to: &[u8], records_max: usize) -> Result<Sample, Fault>;
 
     /// Returns the bytes that `[from, to)` occupies in table (SST) files, accurate to one block per
     /// table. Reads only the tables' indexes. An empty `to` does not mean unbounded here. Returns 0

@@ -132,13 +132,6 @@ impl LogReader {
         Ok(runs)
     }
 
-    /// The first live index of a group; `None` if it has no entries.
-    pub fn first_index(&self, group: PartitionId) -> Option<u64> {
-        let state = self.shared.state.read();
-        let found = state.index.groups.get(&group)?;
-        found.last_index().map(|_| found.hard.bounds.first)
-    }
-
     /// The last index of a group; `None` if it has no live entries.
     pub fn last_index(&self, group: PartitionId) -> Option<u64> {
         self.shared.state.read().index.groups.get(&group)?.last_index()

@@ -94,18 +94,6 @@ impl Machine {
             .map(ReplicaId))
     }
 
-    /// Returns another partition that has a replica here and whose range overlaps the descriptor's.
-    pub fn overlapping(
-        engine: &dyn Engine,
-        descriptor: &Descriptor,
-    ) -> Result<Option<PartitionId>, Fault> {
-        let others = Self::replicas(engine)?.into_iter().map(|(other, _)| other);
-        Ok(others
-            .filter(|other| other.id != descriptor.id)
-            .find(|other| other.range.overlaps(&descriptor.range))
-            .map(|other| other.id))
-    }
-
     /// Returns all replicas of this engine from one snapshot, so a concurrent split or merge is
     /// seen entirely or not at all.
     pub(super) fn replicas(engine: &dyn Engine) -> Result<Vec<(Descriptor, ReplicaId)>, Fault> {

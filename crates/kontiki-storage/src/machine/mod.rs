@@ -381,11 +381,6 @@ impl Machine {
         self.state.floor
     }
 
-    /// Returns the seal, which is set while the partition waits to be absorbed by a merge.
-    pub fn seal(&self) -> Option<Seal> {
-        self.state.seal
-    }
-
     /// Returns the session table, for tests and status reports.
     pub fn sessions(&self) -> &Sessions {
         &self.state.sessions

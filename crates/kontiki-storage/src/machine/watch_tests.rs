@@ -9,6 +9,7 @@ use super::tests::{Counting, apply, descriptor, forget_hints, machine, put, user
 use super::*;
 use crate::mvcc::{self, Backlog, BacklogBudget, Between, Events};
 use crate::simulation::{self, Hooks};
+use crate::size::{self, Precision};
 
 /// Requests pages as a node's watcher does, until it has caught up.
 fn catch_up(whole: &Between, mut page: impl FnMut(&Between) -> Events) -> Vec<Event> {
@@ -65,7 +66,8 @@ fn the_journal_counts_the_bytes_by_which_a_range_can_have_grown() {
     let engine = Arc::new(Counting::default());
     let mut machine = machine(&engine);
     scatter(&mut machine, 100);
-    let size = crate::size::estimate(&*engine, &descriptor(2).range).expect("measures");
+    let size = size::measure(&*engine, &descriptor(2).range, Precision::Thorough, 0, &|| false)
+        .expect("measures");
     assert_eq!(machine.reader().written_bytes(), size.live_bytes);
 }
 

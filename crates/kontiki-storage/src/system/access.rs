@@ -30,14 +30,8 @@ fn system_key(name: &[u8]) -> Bytes {
     key::internal(NamespaceId::SYSTEM, name)
 }
 
-/// Reads the access rules of a cluster that has been created. Returns `None` if they are no newer
-/// than version `known`.
-pub fn read_rules(reader: &MachineReader, known: u64) -> Result<Option<Rules>, Fault> {
-    Ok(read_policy(reader, known)?.map(|policy| policy.rules().clone()))
-}
-
-/// Like [`read_rules`], but also reads the namespaces and etcd's accounts and roles at the same
-/// version.
+/// Reads the access rules, the namespaces and etcd's accounts and roles of a cluster that has been
+/// created, all at one version. Returns `None` if the rules are no newer than version `known`.
 pub fn read_policy(reader: &MachineReader, known: u64) -> Result<Option<Policy>, Fault> {
     let at = reader.clock();
     let head = value(reader, system_key(HEAD), at)?

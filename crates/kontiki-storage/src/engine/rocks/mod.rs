@@ -57,11 +57,11 @@ use self::range_tombstones::RangeTombstones;
 use self::stage::RocksStage;
 use self::throttle::Throttle;
 use self::throttled_deletion::ThrottledDeletion;
-use self::view::{ClosedView, RocksCursor, RocksView, StoreCursor, Watched};
+use self::view::{ClosedView, RocksView, StoreCursor, Watched};
 pub use super::RocksOptions;
 use super::{
     Batch, CacheBudget, CallAges, Change, Cursor, Engine, EngineStats, Health, Horizons, Part,
-    Sample, Stage, View, garbage, tombstones,
+    Stage, View, garbage, tombstones,
 };
 
 /// How often and how many times to poll for running calls to finish before the database is closed.
@@ -579,15 +579,6 @@ impl Engine for RocksEngine {
             .collect();
         files.sort_unstable();
         Ok(garbage::divide(from, to, &files, part_bytes))
-    }
-
-    fn sample(&self, from: &[u8], to: &[u8], records_max: usize) -> Result<Sample, Fault> {
-        let mut options = view::between(from, to);
-        options.fill_cache(false);
-        self.with(|store| {
-            let mut cursor = RocksCursor::new(store, store.db.raw_iterator_opt(options));
-            Sample::take(&mut cursor, from, &mut self.horizons.sieve(), records_max)
-        })
     }
 
     fn table_bytes(&self, from: &[u8], to: &[u8]) -> Result<u64, Fault> {
