@@ -575,8 +575,8 @@ fn machines_share_a_batch_and_a_bad_entry_stops_only_its_own() {
         vec![Entry { index: 1, position: b"p", membership: None, command: Some(command) }]
     });
     let results =
-        Machine::apply_together(&mut machines.iter_mut().zip(entries).collect::<Vec<_>>());
-    assert!(matches!(results[..], [Ok(Ok(_)), Err(_), Ok(Ok(_))]), "{results:?}");
+        Machine::apply_bounded(&mut machines.iter_mut().zip(entries).collect::<Vec<_>>(), 1);
+    assert!(matches!(results[..], [Some(Ok(Ok(_))), Some(Err(_)), Some(Ok(Ok(_)))]), "{results:?}");
     assert_eq!(machines.each_ref().map(|machine| machine.fault().is_some()), [false, true, false]);
     let stored = keys.map(|(id, key, _)| {
         let reader = Machine::open(engine.clone(), PartitionId(id))
