@@ -5,11 +5,6 @@
 //! transient: I/O errors in a flush without a write-ahead log or in a compaction, such as running
 //! out of file descriptors. The database then rejects writes until it is reopened. This module
 //! therefore tests the disk directly.
-#![allow(
-    clippy::disallowed_methods,
-    clippy::disallowed_types,
-    reason = "this folder is the seam to the disk for the state machine"
-)]
 
 use std::fs::{self, File};
 use std::io::{self, Write};

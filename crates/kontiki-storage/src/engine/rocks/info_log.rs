@@ -4,12 +4,6 @@
 //! If RocksDB wrote the file itself, a hanging disk would block such reads, and with them the
 //! runtime's threads. Log lines are therefore buffered in memory, and written later by a thread
 //! that may block.
-#![allow(
-    clippy::disallowed_methods,
-    clippy::disallowed_types,
-    reason = "this folder is the seam to the disk for the state machine, and the time only labels \
-              lines of text"
-)]
 
 use std::fmt::Write as _;
 use std::fs::{self, File};

@@ -12,6 +12,12 @@
 //! The `errors` module converts errors to faults. It recognises a full disk, and maps corruption to
 //! `Fault::Corrupt`.
 
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this folder is the seam to the disk for the state machine, and no simulation runs it"
+)]
+
 mod errors;
 mod filter;
 mod headroom;
@@ -165,12 +171,8 @@ impl RocksEngine {
 
     /// Waits until no call uses the database, then replaces it with another one or with the reason
     /// why it is closed.
-    #[allow(
-        clippy::disallowed_methods,
-        reason = "waiting for the lock would hold up calls that begin meanwhile; this is where \
-                  blocking is allowed"
-    )]
     fn replace(&self, by: Result<Arc<Store>, Fault>) -> Result<(), Fault> {
+        // Waiting for the lock would hold up calls that begin meanwhile.
         for _ in 0..POLLS_MAX {
             if let Some(mut store) = self.store.try_write() {
                 let before = std::mem::replace(&mut *store, by);
@@ -349,10 +351,6 @@ impl Store {
 
 /// Rejects a directory that has table files but no `CURRENT` file. RocksDB would create a new,
 /// empty database there, and silently lose the data.
-#[allow(
-    clippy::disallowed_methods,
-    reason = "this file is the seam to the disk for the state machine"
-)]
 fn refuse_headless(path: &Path) -> Result<(), Fault> {
     let entries = match std::fs::read_dir(path) {
         Ok(entries) => entries,

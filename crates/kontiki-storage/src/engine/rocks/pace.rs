@@ -13,7 +13,6 @@
 //!
 //! RocksDB has no setting for this. The sleeps happen in the compaction filter, which RocksDB calls
 //! for each record on the compaction's own thread.
-#![allow(clippy::disallowed_methods, reason = "RocksDB's own threads, which no simulation runs")]
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};

@@ -3,10 +3,6 @@
 //! RocksDB reports only their total number, and may read files under its mutex to do so. So this
 //! module reads each table's metaindex, the list of its metadata blocks. A table that cannot be
 //! read counts as one with range tombstones.
-#![allow(
-    clippy::disallowed_types,
-    reason = "this folder is the seam to the disk for the state machine"
-)]
 
 use std::collections::BTreeMap;
 use std::fs::File;

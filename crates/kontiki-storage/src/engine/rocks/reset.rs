@@ -7,11 +7,6 @@
 //!
 //! **Invariant:** once `RESET` exists, the old database is never opened again, so a crash at any
 //! step only repeats the reset.
-#![allow(
-    clippy::disallowed_methods,
-    clippy::disallowed_types,
-    reason = "this folder is the seam to the disk for the state machine"
-)]
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};

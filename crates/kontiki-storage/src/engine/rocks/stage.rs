@@ -89,10 +89,6 @@ pub(super) fn directory(path: &Path) -> PathBuf {
 }
 
 /// Removes the staged files that a crash left behind. No other process may have the database open.
-#[allow(
-    clippy::disallowed_methods,
-    reason = "this folder is the seam to the disk for the state machine"
-)]
 pub(super) fn clear(path: &Path) -> Result<(), Fault> {
     let directory = directory(path);
     match std::fs::remove_dir_all(&directory) {
@@ -106,10 +102,6 @@ pub(super) fn clear(path: &Path) -> Result<(), Fault> {
 
 impl RocksStage {
     /// Creates an empty staging area. `number` must be unique for the life of the process.
-    #[allow(
-        clippy::disallowed_methods,
-        reason = "this folder is the seam to the disk for the state machine"
-    )]
     pub(super) fn new(store: Arc<Store>, number: u64) -> Result<Self, Fault> {
         let directory = directory(&store.path).join(number.to_string());
         std::fs::create_dir_all(&directory)
@@ -191,11 +183,6 @@ impl Table {
         if is_due { self.sync() } else { Ok(()) }
     }
 
-    #[allow(
-        clippy::disallowed_methods,
-        clippy::disallowed_types,
-        reason = "this folder is the seam to the disk"
-    )]
     fn sync(&self) -> Result<(), Fault> {
         let synced = std::fs::File::open(&self.path).and_then(|file| file.sync_data());
         synced.map_err(|error| Fault::io(format!("syncing {}", self.path.display()), error))
@@ -293,10 +280,6 @@ impl Stage for RocksStage {
 }
 
 impl Drop for RocksStage {
-    #[allow(
-        clippy::disallowed_methods,
-        reason = "this folder is the seam to the disk for the state machine"
-    )]
     fn drop(&mut self) {
         // Anything that cannot be removed now is removed when the engine is next opened.
         let _ = std::fs::remove_dir_all(&self.directory);

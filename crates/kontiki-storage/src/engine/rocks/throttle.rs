@@ -10,10 +10,6 @@
 //!   level 0 tables               below 12   12   18   24   30   36   48   64
 //!   MiB/s per compaction thread  unlimited  64   32   16    8    4    1   RocksDB stops writes
 //! ```
-#![allow(
-    clippy::disallowed_methods,
-    reason = "it paces RocksDB's own threads, which no simulation runs"
-)]
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};

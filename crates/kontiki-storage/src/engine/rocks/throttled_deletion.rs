@@ -12,11 +12,6 @@
 //! The extra links are temporary, and are removed when no compaction is running or the database
 //! closes. If hard links are unsupported or disk space is low, RocksDB frees everything at once, as
 //! it normally would.
-#![allow(
-    clippy::disallowed_methods,
-    clippy::disallowed_types,
-    reason = "this folder is the seam to the disk for the state machine"
-)]
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
