@@ -63,7 +63,7 @@ use self::range_tombstones::RangeTombstones;
 use self::stage::RocksStage;
 use self::throttle::Throttle;
 use self::throttled_deletion::ThrottledDeletion;
-use self::view::{ClosedView, RocksView, StoreCursor, Watched};
+use self::view::{ClosedView, RocksView, StoreCursor};
 pub use super::RocksOptions;
 use super::{
     Batch, CacheBudget, CallAges, Change, Cursor, Engine, EngineStats, Health, Horizons, Part,
@@ -523,13 +523,11 @@ impl Engine for RocksEngine {
     }
 
     fn cursor<'a>(&'a self, from: &[u8], to: &[u8]) -> Result<Box<dyn Cursor + 'a>, Fault> {
-        self.with(|store| match self.may_read_disk() {
-            true => {
-                Ok(Box::new(Watched::new(store, from, to, self.disk_reads.slot()))
-                    as Box<dyn Cursor>)
-            }
-            false => Ok(Box::new(StoreCursor::in_cache(store, from, to))),
-        })
+        let cursor = self.with(|store| match self.may_read_disk() {
+            true => Ok(StoreCursor::watched(store, from, to, self.disk_reads.slot())),
+            false => Ok(StoreCursor::in_cache(store, from, to)),
+        })?;
+        Ok(Box::new(cursor))
     }
 
     fn view(&self) -> Arc<dyn View> {

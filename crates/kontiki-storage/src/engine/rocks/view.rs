@@ -53,7 +53,7 @@ impl View for RocksView {
         // frequently read rows from the cache.
         options.fill_cache(false);
         let rows = self.pinned.borrow_dependent().raw_iterator_opt(options);
-        Ok(Box::new(RocksCursor::new(self.pinned.borrow_owner(), rows)))
+        Ok(Box::new(RocksCursor { store: self.pinned.borrow_owner(), rows, slot: None }))
     }
 }
 
@@ -80,11 +80,9 @@ self_cell!(
 );
 
 impl StoreCursor {
-    /// Opens a cursor on the current state.
-    fn between(store: &Arc<Store>, from: &[u8], to: &[u8]) -> Self {
-        Self::new(Arc::clone(store), |store| {
-            RocksCursor::new(store, store.db.raw_iterator_opt(between(from, to)))
-        })
+    /// Opens a cursor on the current state that may read the disk. It marks each move in `slot`.
+    pub(super) fn watched(store: &Arc<Store>, from: &[u8], to: &[u8], slot: CallSlot) -> Self {
+        Self::open(store, between(from, to), Some(slot))
     }
 
     /// Opens a cursor on the current state that fails if a move would need the disk.
@@ -94,17 +92,21 @@ impl StoreCursor {
         // Files that only this cursor pinned are deleted in the background, not by the thread that
         // drops it.
         options.set_background_purge_on_iterator_cleanup(true);
-        Self::new(Arc::clone(store), |store| {
-            RocksCursor::new(store, store.db.raw_iterator_opt(options))
-        })
+        Self::open(store, options, None)
     }
 
     /// Opens a cursor on the unflushed data only.
     pub(super) fn in_memtables(store: &Arc<Store>, from: &[u8], to: &[u8]) -> Self {
         let mut options = between(from, to);
         options.set_read_tier(ReadTier::Memtable);
-        Self::new(Arc::clone(store), |store| {
-            RocksCursor::new(store, store.db.raw_iterator_opt(options))
+        Self::open(store, options, None)
+    }
+
+    fn open(store: &Arc<Store>, options: ReadOptions, slot: Option<CallSlot>) -> Self {
+        Self::new(Arc::clone(store), |store| RocksCursor {
+            store,
+            rows: store.db.raw_iterator_opt(options),
+            slot,
         })
     }
 }
@@ -139,52 +141,8 @@ impl Cursor for StoreCursor {
     }
 }
 
-/// A cursor that may read the disk. It marks each move as in progress, so that a hanging read is
-/// detected.
-pub(super) struct Watched {
-    rows: StoreCursor,
-    slot: CallSlot,
-}
-
-impl Watched {
-    /// Opens a cursor on the current state.
-    pub(super) fn new(store: &Arc<Store>, from: &[u8], to: &[u8], slot: CallSlot) -> Self {
-        Self { rows: StoreCursor::between(store, from, to), slot }
-    }
-}
-
-impl Cursor for Watched {
-    fn seek(&mut self, key: &[u8]) -> Result<(), Fault> {
-        self.slot.during(|| self.rows.seek(key))
-    }
-
-    fn seek_for_prev(&mut self, key: &[u8]) -> Result<(), Fault> {
-        self.slot.during(|| self.rows.seek_for_prev(key))
-    }
-
-    fn next(&mut self) -> Result<(), Fault> {
-        self.slot.during(|| self.rows.next())
-    }
-
-    fn prev(&mut self) -> Result<(), Fault> {
-        self.slot.during(|| self.rows.prev())
-    }
-
-    fn valid(&self) -> bool {
-        self.rows.valid()
-    }
-
-    fn key(&self) -> &[u8] {
-        self.rows.key()
-    }
-
-    fn value(&self) -> &[u8] {
-        self.rows.value()
-    }
-}
-
 /// Returns the read options for iterating over `[from, to)`.
-pub(super) fn between(from: &[u8], to: &[u8]) -> ReadOptions {
+fn between(from: &[u8], to: &[u8]) -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_total_order_seek(true);
     if !from.is_empty() {
@@ -200,42 +158,43 @@ pub(super) fn between(from: &[u8], to: &[u8]) -> ReadOptions {
 pub(super) struct RocksCursor<'a> {
     store: &'a Store,
     rows: DBRawIterator<'a>,
+    /// Marks each move as in progress, so that a hanging read of the disk is detected.
+    slot: Option<CallSlot>,
 }
 
 impl<'a> RocksCursor<'a> {
-    pub(super) fn new(store: &'a Store, rows: DBRawIterator<'a>) -> Self {
-        Self { store, rows }
-    }
-
-    /// Returns the iterator's error, if any. An invalid iterator has either reached an end or
-    /// failed.
-    fn check(&self) -> Result<(), Fault> {
-        if self.rows.valid() {
-            return Ok(());
+    /// Moves the iterator and returns its error, if any. An invalid iterator has either reached an
+    /// end or failed.
+    fn step(&mut self, step: impl FnOnce(&mut DBRawIterator<'a>)) -> Result<(), Fault> {
+        let checked_step = || {
+            step(&mut self.rows);
+            if self.rows.valid() {
+                return Ok(());
+            }
+            self.rows.status().map_err(|error| self.store.fault("moving a cursor", error))
+        };
+        match &self.slot {
+            Some(slot) => slot.during(checked_step),
+            None => checked_step(),
         }
-        self.rows.status().map_err(|error| self.store.fault("moving a cursor", error))
     }
 }
 
 impl Cursor for RocksCursor<'_> {
     fn seek(&mut self, key: &[u8]) -> Result<(), Fault> {
-        self.rows.seek(key);
-        self.check()
+        self.step(|rows| rows.seek(key))
     }
 
     fn seek_for_prev(&mut self, key: &[u8]) -> Result<(), Fault> {
-        self.rows.seek_for_prev(key);
-        self.check()
+        self.step(|rows| rows.seek_for_prev(key))
     }
 
     fn next(&mut self) -> Result<(), Fault> {
-        self.rows.next();
-        self.check()
+        self.step(|rows| rows.next())
     }
 
     fn prev(&mut self) -> Result<(), Fault> {
-        self.rows.prev();
-        self.check()
+        self.step(|rows| rows.prev())
     }
 
     fn valid(&self) -> bool {
