@@ -27,7 +27,6 @@ use kontiki_types::lease::{LeaseId, LeaseRef, LeaseStatus};
 use kontiki_types::limits::{PINNED_LEASED_BYTES_MAX, PINNED_LEASED_MAX};
 use kontiki_types::{Descriptor, Fault, KeyRange, PartitionId, Version, encoding};
 use parking_lot::{Mutex, MutexGuard};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 pub use self::side_effects::{Appended, Deeds};
@@ -35,7 +34,7 @@ use self::soon::Soon;
 use self::standstill::Standstills;
 use self::ttl::Shift;
 use crate::engine::{Batch, Engine};
-use crate::schema::{self, Key};
+use crate::schema::{self, Key, corrupt, decode};
 
 /// The expiry table of a partition. Clones share it, and may see a change before it is written to
 /// the engine. The change's log entry is already committed by then.
@@ -100,21 +99,6 @@ pub struct Table {
     may_have_older_keys: bool,
 }
 
-fn decode<T: DeserializeOwned>(key: &[u8], record: &[u8]) -> Result<T, Fault> {
-    encoding::decode(record).map_err(|error| Fault::corrupt(schema::place(key), error.to_string()))
-}
-
-/// Decodes a record with an optional trailing field, which takes its default value if absent.
-fn decode_extended<T: DeserializeOwned, E: DeserializeOwned + Default>(
-    key: &[u8],
-    record: &[u8],
-) -> Result<(T, E), Fault> {
-    match encoding::decode(record) {
-        Ok(plain) => Ok((plain, E::default())),
-        Err(_) => decode(key, record),
-    }
-}
-
 /// Calls `take` for each record in `[from, to)`, until it returns `false`.
 fn walk(
     engine: &dyn Engine,
@@ -152,36 +136,30 @@ impl Ends {
         let mut take = |key: Key<Bytes>, on_disk: &[u8], record: &[u8]| {
             match key {
                 Key::Led { .. } => {
-                    let (state, tracks_grants) = match encoding::decode(record) {
-                        Ok((state, tracks_grants, standstills)) => {
-                            table.standstills = Some(standstills);
-                            (state, tracks_grants)
-                        }
-                        Err(_) => decode_extended(on_disk, record)?,
-                    };
-                    table.lease_clock = Some(state);
-                    table.tracks_grants = tracks_grants;
+                    let decoded = encoding::decode_parts(record, |parts| {
+                        Ok((Some(parts.required()?), parts.or_default()?, parts.optional()?))
+                    });
+                    (table.lease_clock, table.tracks_grants, table.standstills) =
+                        decoded.map_err(|error| corrupt(on_disk, error))?;
                 }
                 Key::Shifts { .. } => table.shifts = decode(on_disk, record)?,
                 Key::Lease { lease, .. } => {
-                    let ((at, ttl_ms, deadline), granted_at) = decode_extended(on_disk, record)?;
-                    table.insert(
-                        lease,
-                        Lease { at, ttl_ms, deadline, granted_at, keys: BTreeSet::new() },
-                    );
+                    let decoded = encoding::decode_parts(record, |parts| {
+                        let (at, ttl_ms, deadline) = parts.required()?;
+                        let granted_at = parts.or_default()?;
+                        Ok(Lease { at, ttl_ms, deadline, granted_at, keys: BTreeSet::new() })
+                    });
+                    table.insert(lease, decoded.map_err(|error| corrupt(on_disk, error))?);
                 }
                 Key::Leased { key } => {
                     let (lease, version) = decode(on_disk, record)?;
                     if !table.link(key, lease, version) {
-                        return Err(Fault::corrupt(
-                            schema::place(on_disk),
-                            format!("its lease {lease} is not here"),
-                        ));
+                        return Err(corrupt(on_disk, format!("its lease {lease} is not here")));
                     }
                 }
                 _ => {
-                    return Err(Fault::corrupt(
-                        schema::place(on_disk),
+                    return Err(corrupt(
+                        on_disk,
                         "it is stored among the expiry records, but is not one",
                     ));
                 }

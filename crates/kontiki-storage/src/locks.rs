@@ -70,33 +70,16 @@ fn encode(stored: &Stored) -> Vec<u8> {
 }
 
 fn decode(record: &[u8]) -> Result<Stored, encoding::DecodeError> {
-    match encoding::decode(record) {
-        Err(encoding::DecodeError::Trailing(_)) => {}
-        plain => return Ok((plain?, Default::default(), Terms::default())),
-    }
-    match encoding::decode::<(Plain, [Deeds; 2])>(record) {
-        Err(encoding::DecodeError::Trailing(_)) => encoding::decode(record),
-        both => both.map(|(plain, side_effects)| (plain, side_effects, Terms::default())),
-    }
+    encoding::decode_parts(record, |parts| {
+        Ok((parts.required()?, parts.or_default()?, parts.or_default()?))
+    })
 }
 
 impl Prepared {
-    fn new(
-        ((anchor, vote, rows, reads), side_effects, terms): Stored,
-        size_bytes: usize,
-    ) -> Arc<Self> {
+    fn new(((anchor, vote, rows, reads), deeds, terms): Stored, size_bytes: usize) -> Arc<Self> {
         let written = rows.iter().flat_map(Rows::keys).map(|key| KeyRange::of_key(key));
-        let intents = written.chain(side_effects.iter().flat_map(Deeds::intents)).collect();
-        Arc::new(Self {
-            anchor,
-            vote,
-            rows,
-            reads,
-            deeds: side_effects,
-            intents,
-            terms,
-            size_bytes,
-        })
+        let intents = written.chain(deeds.iter().flat_map(Deeds::intents)).collect();
+        Arc::new(Self { anchor, vote, rows, reads, deeds, intents, terms, size_bytes })
     }
 
     /// Returns the part of this record that falls within `range`, or `None` if there is none.
@@ -155,19 +138,19 @@ pub(crate) fn load(
     while cursor.valid() {
         let key = cursor.key();
         let record = cursor.value();
-        let corrupt =
-            |error: encoding::DecodeError| Fault::corrupt(schema::place(key), error.to_string());
+
         match Key::decode(key)? {
             Key::Prepared { txn, .. } => {
-                prepared.insert(txn, Prepared::new(decode(record).map_err(corrupt)?, record.len()));
+                let stored = decode(record).map_err(|error| schema::corrupt(key, error))?;
+                prepared.insert(txn, Prepared::new(stored, record.len()));
             }
             Key::Decided { txn, .. } => {
-                let (anchor, decision, others) = encoding::decode(record).map_err(corrupt)?;
+                let (anchor, decision, others) = schema::decode(key, record)?;
                 decided.insert(txn, Arc::new(Decided { anchor, decision, others }));
             }
             _ => {
-                return Err(Fault::corrupt(
-                    schema::place(key),
+                return Err(schema::corrupt(
+                    key,
                     "it is stored among the transaction records, but is not one",
                 ));
             }

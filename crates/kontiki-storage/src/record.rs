@@ -149,8 +149,8 @@ pub(crate) fn is_tombstone(record: &[u8]) -> bool {
 /// Reads the header of the record stored under `key` (the key on disk).
 pub fn kind(key: &[u8], record: &[u8]) -> Result<Kind, Fault> {
     let Some(header) = record.first_chunk::<HEADER_BYTES>() else {
-        return Err(Fault::corrupt(
-            schema::place(key),
+        return Err(schema::corrupt(
+            key,
             format!("its value has {} bytes, fewer than a header", record.len()),
         ));
     };
@@ -166,14 +166,14 @@ pub fn kind(key: &[u8], record: &[u8]) -> Result<Kind, Fault> {
             Ok(Kind::Put)
         }
         [RECORD_FORMAT, PUT, WITH_TTL | LEASED | PINNED] => {
-            Err(Fault::corrupt(schema::place(key), "it is truncated before its value"))
+            Err(schema::corrupt(key, "it is truncated before its value"))
         }
-        [RECORD_FORMAT, PUT | DELETE, flags] => Err(Fault::corrupt(
-            schema::place(key),
+        [RECORD_FORMAT, PUT | DELETE, flags] => Err(schema::corrupt(
+            key,
             format!("its flags {flags:#04x} are unknown; upgrade this node"),
         )),
         [RECORD_FORMAT, kind, _] => {
-            Err(Fault::corrupt(schema::place(key), format!("its kind {kind} is unknown")))
+            Err(schema::corrupt(key, format!("its kind {kind} is unknown")))
         }
         [found, ..] => Err(Fault::Format {
             place: schema::place(key),

@@ -37,7 +37,8 @@ use bytes::Bytes;
 use kontiki_types::key::{KeyRange, NAMESPACE_PREFIX_BYTES};
 use kontiki_types::lease::LeaseId;
 use kontiki_types::txn::TxnId;
-use kontiki_types::{Fault, PartitionId, SessionId, Version};
+use kontiki_types::{Fault, PartitionId, SessionId, Version, encoding};
+use serde::Deserialize;
 
 /// Bytes of the version at the end of a data key.
 pub(crate) const VERSION_BYTES: usize = 8;
@@ -234,19 +235,15 @@ impl<B: AsRef<[u8]>> Key<B> {
 impl Key<Bytes> {
     /// Decodes a key. If it is malformed, the fault shows its bytes.
     pub fn decode(bytes: &[u8]) -> Result<Self, Fault> {
-        Self::parse(bytes)
-            .ok_or_else(|| Fault::corrupt(place(bytes), "no kind of key has this shape"))
+        Self::parse(bytes).ok_or_else(|| corrupt(bytes, "no kind of key has this shape"))
     }
 
     fn parse(bytes: &[u8]) -> Option<Self> {
         let (kind, rest) = bytes.split_first()?;
+        let partition = || number(rest).map(PartitionId);
         match *kind {
-            REPLICA => {
-                number(rest).map(|partition| Self::Replica { partition: PartitionId(partition) })
-            }
-            APPLIED => {
-                number(rest).map(|partition| Self::Applied { partition: PartitionId(partition) })
-            }
+            REPLICA => Some(Self::Replica { partition: partition()? }),
+            APPLIED => Some(Self::Applied { partition: partition()? }),
             SESSION => {
                 let (keeper, rest) = rest.split_at_checked(8)?;
                 let (opener, opened) = rest.split_at_checked(8)?;
@@ -279,12 +276,8 @@ impl Key<Bytes> {
                 };
                 Some(Self::Session { partition: PartitionId(number(keeper)?), session })
             }
-            FLOOR => {
-                number(rest).map(|partition| Self::Floor { partition: PartitionId(partition) })
-            }
-            TOMBSTONE => {
-                number(rest).map(|partition| Self::Tombstone { partition: PartitionId(partition) })
-            }
+            FLOOR => Some(Self::Floor { partition: partition()? }),
+            TOMBSTONE => Some(Self::Tombstone { partition: partition()? }),
             DATA => {
                 let (prefix, version) = split_data(bytes)?;
                 Some(Self::Data { key: data_key(prefix)?, version })
@@ -343,6 +336,16 @@ fn parse_txn(partition: PartitionId, bytes: &[u8]) -> Option<Key<Bytes>> {
 /// Formats an engine key for an error message.
 pub fn place(bytes: &[u8]) -> String {
     format!("record `{}`", kontiki_types::key::display(bytes))
+}
+
+/// Returns the fault for a record that cannot be what Kontiki wrote under `key`.
+pub(crate) fn corrupt(key: &[u8], detail: impl ToString) -> Fault {
+    Fault::corrupt(place(key), detail.to_string())
+}
+
+/// Decodes the value that is stored under `key`.
+pub(crate) fn decode<'r, T: Deserialize<'r>>(key: &[u8], record: &'r [u8]) -> Result<T, Fault> {
+    encoding::decode(record).map_err(|error| corrupt(key, error))
 }
 
 /// Returns the engine range `[from, to)` that holds the `Replica` records of all partitions.

@@ -33,14 +33,15 @@ pub mod access;
 pub mod membership;
 pub mod partitioning;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use kontiki_types::key::{self, KeyRange};
 use kontiki_types::limits::{SCAN_PAGE_BYTES_MAX, SCAN_ROWS_MAX};
 use kontiki_types::read::{ReadData, Scan};
 use kontiki_types::{
-    CallError, Descriptor, Fault, Level, NamespaceId, NodeId, NodeInfo, PartitionId, PartitionMap,
-    Read, ReadReply, Row, Version, encoding,
+    CallError, Descriptor, Fault, Level, NamespaceId, NodeId, NodeInfo, Op, PartitionId,
+    PartitionMap, Read, ReadReply, Row, Version, encoding,
 };
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::machine::MachineReader;
@@ -52,7 +53,7 @@ const LEVEL: &[u8] = b"level";
 
 /// The key that exists once the cluster has been created.
 pub fn cluster_key() -> Bytes {
-    key::internal(NamespaceId::SYSTEM, CLUSTER)
+    named(CLUSTER)
 }
 
 /// The key of a partition's descriptor in the partition map.
@@ -67,28 +68,19 @@ pub fn node_key(node: NodeId) -> Bytes {
 
 /// The key of the cluster level (the cluster's feature version).
 pub fn level_key() -> Bytes {
-    key::internal(NamespaceId::SYSTEM, LEVEL)
+    named(LEVEL)
 }
 
-/// The keys of all descriptors.
-pub(crate) fn map_range() -> KeyRange {
-    prefixed(MAP)
-}
-
-/// The keys of all nodes.
-pub(crate) fn node_range() -> KeyRange {
-    prefixed(NODE)
+fn named(name: &[u8]) -> Bytes {
+    key::internal(NamespaceId::SYSTEM, name)
 }
 
 fn numbered(prefix: &[u8], number: u64) -> Bytes {
-    let mut user = BytesMut::with_capacity(prefix.len() + 8);
-    user.put_slice(prefix);
-    user.put_u64(number);
-    key::internal(NamespaceId::SYSTEM, &user)
+    named(&[prefix, &number.to_be_bytes()].concat())
 }
 
 fn prefixed(prefix: &[u8]) -> KeyRange {
-    let start = key::internal(NamespaceId::SYSTEM, prefix);
+    let start = named(prefix);
     let end = key::prefix_end(&start);
     KeyRange::new(start, end)
 }
@@ -98,19 +90,9 @@ pub fn encode_descriptor(descriptor: &Descriptor) -> Bytes {
     encoding::encode(descriptor).into()
 }
 
-/// Decodes a descriptor from its row in the partition map.
-pub(crate) fn decode_descriptor(row: &Row) -> Result<Descriptor, Fault> {
-    decode(row)
-}
-
 /// Encodes a node's record.
 pub fn encode_node(node: &NodeInfo) -> Bytes {
     encoding::encode(node).into()
-}
-
-/// Decodes a node's record.
-pub(crate) fn decode_node(row: &Row) -> Result<NodeInfo, Fault> {
-    decode(row)
 }
 
 /// Encodes the cluster level as the value of its key.
@@ -118,9 +100,17 @@ pub fn encode_level(level: Level) -> Bytes {
     encoding::encode(&level).into()
 }
 
+/// Returns the operation that stores an encoded value.
+fn put(key: Bytes, value: &impl Serialize) -> Op<Bytes> {
+    Op::Put { key, value: encoding::encode(value).into() }
+}
+
 fn decode<T: DeserializeOwned>(row: &Row) -> Result<T, Fault> {
-    let place = || format!("system key `{}`", key::display(&row.key));
-    encoding::decode(&row.value).map_err(|error| Fault::corrupt(place(), error.to_string()))
+    encoding::decode(&row.value).map_err(|error| corrupt(row, error))
+}
+
+fn corrupt(row: &Row, detail: impl ToString) -> Fault {
+    Fault::corrupt(format!("system key `{}`", key::display(&row.key)), detail.to_string())
 }
 
 /// Reads the partition map, the nodes and the cluster level from a replica of the system partition,
@@ -128,9 +118,8 @@ fn decode<T: DeserializeOwned>(row: &Row) -> Result<T, Fault> {
 pub fn read_map(reader: &MachineReader) -> Result<PartitionMap, Fault> {
     let at = reader.clock();
     let partitions =
-        rows(reader, map_range(), at)?.iter().map(decode_descriptor).collect::<Result<_, _>>()?;
-    let nodes =
-        rows(reader, node_range(), at)?.iter().map(decode_node).collect::<Result<_, _>>()?;
+        rows(reader, prefixed(MAP), at)?.iter().map(decode).collect::<Result<_, _>>()?;
+    let nodes = rows(reader, prefixed(NODE), at)?.iter().map(decode).collect::<Result<_, _>>()?;
     Ok(PartitionMap {
         level: value(reader, level_key(), at)?.unwrap_or(Level::FIRST),
         ..PartitionMap::new(partitions, nodes)
@@ -200,12 +189,12 @@ mod tests {
             ("000000006c6576656c".into(), "0102".into())
         );
         assert!(
-            map_range().contains(&map_key(PartitionId(u64::MAX)))
-                && !map_range().contains(&node_key(NodeId(0)))
+            prefixed(MAP).contains(&map_key(PartitionId(u64::MAX)))
+                && !prefixed(MAP).contains(&node_key(NodeId(0)))
         );
         assert!(
-            node_range().contains(&node_key(NodeId(u64::MAX)))
-                && !node_range().contains(&cluster_key())
+            prefixed(NODE).contains(&node_key(NodeId(u64::MAX)))
+                && !prefixed(NODE).contains(&cluster_key())
         );
     }
 }

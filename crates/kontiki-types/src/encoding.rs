@@ -59,29 +59,60 @@ pub fn encode_into<T: Serialize>(value: &T, out: &mut Vec<u8>) {
 
 /// Decodes a value. Bytes that follow it are an error.
 pub fn decode<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, DecodeError> {
-    decode_by(bytes, CONFIG)
+    decode_parts(bytes, |parts| parts.read_by(CONFIG))
 }
 
 /// Like [`decode`], but with a higher size limit, for a node's response to a call on an
 /// etcd-compatible (pinned) namespace. Such a response may be far larger than any request.
 pub fn decode_answer<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, DecodeError> {
-    decode_by(bytes, CONFIG.with_limit::<{ 2 * PINNED_ANSWER_BYTES_MAX }>())
+    let config = CONFIG.with_limit::<{ 2 * PINNED_ANSWER_BYTES_MAX }>();
+    decode_parts(bytes, |parts| parts.read_by(config))
 }
 
+/// Decodes a record to which later cluster levels have appended values. `read` takes them in order.
+/// Bytes that it leaves are an error.
 #[inline]
-fn decode_by<'de, T: Deserialize<'de>>(
+pub fn decode_parts<'de, T>(
     bytes: &'de [u8],
-    config: impl Config,
+    read: impl FnOnce(&mut Parts<'de>) -> Result<T, DecodeError>,
 ) -> Result<T, DecodeError> {
     let (format, body) = bytes.split_first().ok_or(DecodeError::Empty)?;
     if *format != FORMAT {
         return Err(DecodeError::Format { found: *format });
     }
-    let (value, used) = bincode::serde::borrow_decode_from_slice(body, config)
-        .map_err(|error| DecodeError::Malformed(error.to_string()))?;
-    match body.len() - used {
+    let mut parts = Parts(body);
+    let value = read(&mut parts)?;
+    match parts.0.len() {
         0 => Ok(value),
         left => Err(DecodeError::Trailing(left)),
+    }
+}
+
+/// The values of a record that [`decode_parts`] has not read yet.
+pub struct Parts<'de>(&'de [u8]);
+
+impl<'de> Parts<'de> {
+    /// Reads the next value.
+    pub fn required<T: Deserialize<'de>>(&mut self) -> Result<T, DecodeError> {
+        self.read_by(CONFIG)
+    }
+
+    /// Reads the next value, unless the record ends here.
+    pub fn optional<T: Deserialize<'de>>(&mut self) -> Result<Option<T>, DecodeError> {
+        if self.0.is_empty() { Ok(None) } else { self.required().map(Some) }
+    }
+
+    /// Reads the next value, or returns its default if the record ends here.
+    pub fn or_default<T: Deserialize<'de> + Default>(&mut self) -> Result<T, DecodeError> {
+        self.optional().map(Option::unwrap_or_default)
+    }
+
+    #[inline]
+    fn read_by<T: Deserialize<'de>>(&mut self, config: impl Config) -> Result<T, DecodeError> {
+        let (value, used) = bincode::serde::borrow_decode_from_slice(self.0, config)
+            .map_err(|error| DecodeError::Malformed(error.to_string()))?;
+        self.0 = &self.0[used..];
+        Ok(value)
     }
 }
 
@@ -96,6 +127,21 @@ mod tests {
     use crate::partition::Epoch;
     use crate::session::{RequestId, SessionId};
     use crate::version::Version;
+
+    #[test]
+    fn appended_parts_are_optional_but_whole() {
+        let read = |bytes: &[u8]| {
+            decode_parts(bytes, |parts| {
+                Ok((parts.required::<u8>()?, parts.optional::<u64>()?, parts.or_default::<bool>()?))
+            })
+        };
+        assert_eq!(read(&encode(&1_u8)), Ok((1, None, false)));
+        assert_eq!(read(&encode(&(1_u8, 300_u64))), Ok((1, Some(300), false)));
+        assert_eq!(read(&encode(&(1_u8, 300_u64, true))), Ok((1, Some(300), true)));
+        assert_eq!(read(&encode(&(1_u8, 300_u64, true, 0_u8))), Err(DecodeError::Trailing(1)));
+        assert!(matches!(read(&encode(&(1_u8, 300_u64))[..4]), Err(DecodeError::Malformed(_))));
+        assert!(matches!(read(&[FORMAT]), Err(DecodeError::Malformed(_))));
+    }
 
     fn command<B: Clone>(key: B, value: B) -> Command<B> {
         let session = SessionId { partition: PartitionId(2), opened: Version(70_000) };

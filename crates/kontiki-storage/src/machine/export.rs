@@ -112,7 +112,7 @@ impl Export {
 
             for part in [key, value] {
                 let length = u32::try_from(part.len())
-                    .map_err(|_| Fault::corrupt(schema::place(key), "it has 4 GiB or more"))?;
+                    .map_err(|_| schema::corrupt(key, "it has 4 GiB or more"))?;
                 bytes.extend_from_slice(&length.to_le_bytes());
             }
 

@@ -54,12 +54,10 @@ pub(super) fn load_replica(
 
 /// Decodes the descriptor and the replica id from a `Key::Replica` record.
 pub(super) fn decode_replica(key: &[u8], stored: &[u8]) -> Result<(Descriptor, ReplicaId), Fault> {
-    let corrupt = |detail: String| Fault::corrupt(schema::place(key), detail);
-    let (descriptor, replica): (Descriptor, ReplicaId) =
-        encoding::decode(stored).map_err(|error| corrupt(error.to_string()))?;
+    let (descriptor, replica): (Descriptor, ReplicaId) = schema::decode(key, stored)?;
     match Key::decode(key)? {
         Key::Replica { partition } if partition != descriptor.id => {
-            Err(corrupt(format!("it describes {}, not {partition}", descriptor.id)))
+            Err(schema::corrupt(key, format!("it describes {}, not {partition}", descriptor.id)))
         }
         _ => Ok((descriptor, replica)),
     }
@@ -73,24 +71,11 @@ pub(super) fn load(
 ) -> Result<Option<(Header, ReplicaId)>, Fault> {
     let Some((descriptor, replica)) = load_replica(get, partition)? else { return Ok(None) };
     let key = Key::<&[u8]>::Applied { partition }.encode();
-    let corrupt = |detail: String| Fault::corrupt(schema::place(&key), detail);
-    let stored = get(&key)?
-        .ok_or_else(|| corrupt(format!("{partition} has a replica here but no applied record")))?;
-    let (applied_index, clock, position, membership, horizon): AppliedRecord<Bytes> =
-        encoding::decode(&stored).map_err(|error| corrupt(error.to_string()))?;
-    let has_expiry = has_expiry(get, partition)?;
-    Ok(Some((
-        Header {
-            descriptor,
-            applied_index,
-            clock,
-            horizon,
-            position,
-            membership,
-            has_ends: has_expiry,
-        },
-        replica,
-    )))
+    let stored = get(&key)?.ok_or_else(|| {
+        schema::corrupt(&key, format!("{partition} has a replica here but no applied record"))
+    })?;
+    let applied = schema::decode(&key, &stored)?;
+    Ok(Some((Header::new(descriptor, applied, has_expiry(get, partition)?), replica)))
 }
 
 /// Reads [`Header::has_ends`].
@@ -104,14 +89,15 @@ pub(super) fn load_value<T: DeserializeOwned>(
     key: &Key<&[u8]>,
 ) -> Result<Option<T>, Fault> {
     let key = key.encode();
-    let decode = |stored: Bytes| {
-        encoding::decode(&stored)
-            .map_err(|error| Fault::corrupt(schema::place(&key), error.to_string()))
-    };
-    get(&key)?.map(decode).transpose()
+    get(&key)?.map(|stored| schema::decode(&key, &stored)).transpose()
 }
 
 impl Header {
+    fn new(descriptor: Descriptor, applied: AppliedRecord<Bytes>, has_ends: bool) -> Self {
+        let (applied_index, clock, position, membership, horizon) = applied;
+        Self { descriptor, applied_index, clock, horizon, position, membership, has_ends }
+    }
+
     /// Returns the fields that are stored in the `Key::Applied` record.
     pub(super) fn applied(&self) -> AppliedRecord<&Bytes> {
         (
@@ -140,16 +126,8 @@ impl Header {
                 }
                 (decoded, _) => (decoded, false),
             };
-        let (descriptor, (applied_index, clock, position, membership, horizon)) = decoded
+        let (descriptor, applied) = decoded
             .map_err(|error| Fault::corrupt("the header of a snapshot", error.to_string()))?;
-        Ok(Self {
-            descriptor,
-            applied_index,
-            clock,
-            horizon,
-            position,
-            membership,
-            has_ends: has_expiry,
-        })
+        Ok(Self::new(descriptor, applied, has_expiry))
     }
 }

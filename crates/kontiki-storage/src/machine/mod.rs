@@ -249,16 +249,9 @@ impl Machine {
     fn load(engine: &dyn Engine, partition: PartitionId) -> Result<Option<Opened>, Fault> {
         let get = |key: &[u8]| engine.get(key);
         let Some((header, replica)) = header::load(&get, partition)? else { return Ok(None) };
-        let Header {
-            descriptor,
-            applied_index,
-            clock,
-            horizon,
-            position,
-            membership,
-            has_ends: has_expiry,
-        } = header;
-        let expiry = if has_expiry {
+        let Header { descriptor, applied_index, clock, horizon, position, membership, has_ends } =
+            header;
+        let expiry = if has_ends {
             Ends::load(engine, &descriptor, applied_index)?
         } else {
             Ends::new(&descriptor)
@@ -285,7 +278,7 @@ impl Machine {
             locks,
             decisions,
             expiry,
-            has_expiry,
+            has_expiry: has_ends,
             seal,
             check: Arc::new(
                 header::load_value(&get, &Key::Check { partition })?.unwrap_or_default(),

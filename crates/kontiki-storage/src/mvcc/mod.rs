@@ -91,7 +91,6 @@ fn version_of(key: &[u8]) -> Result<Version, Fault> {
 }
 
 fn split(key: &[u8]) -> Result<(&[u8], Version), Fault> {
-    schema::split_data(key).ok_or_else(|| {
-        Fault::corrupt(schema::place(key), "it is no data record, though it lies among them")
-    })
+    schema::split_data(key)
+        .ok_or_else(|| schema::corrupt(key, "it is no data record, though it lies among them"))
 }

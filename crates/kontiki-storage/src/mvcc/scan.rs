@@ -469,7 +469,7 @@ pub(super) fn key_of(part: &[u8]) -> Result<Bytes, Fault> {
 }
 
 fn unparsed(part: &[u8]) -> Fault {
-    Fault::corrupt(schema::place(part), "its key part does not parse")
+    schema::corrupt(part, "its key part does not parse")
 }
 
 /// Returns the engine key at which to seek for the newest record at or below `version`.

@@ -163,17 +163,15 @@ pub(crate) fn read_history(
     cursor.seek(&first)?;
 
     while cursor.valid() {
-        let corrupt = |why: String| Fault::corrupt(schema::place(cursor.key()), why);
         let Key::History { revision, .. } = Key::decode(cursor.key())? else {
-            return Err(corrupt("it is not a history record".to_owned()));
+            return Err(schema::corrupt(cursor.key(), "it is not a history record"));
         };
         let revision = revision_of(revision);
         if revision > reached + 1 || (revision > reached && fill.is_full()) {
             break;
         }
 
-        let keys: Stored<&[u8]> =
-            encoding::decode(cursor.value()).map_err(|error| corrupt(error.to_string()))?;
+        let keys: Stored<&[u8]> = schema::decode(cursor.key(), cursor.value())?;
         reached = revision;
         fill.looked_at += keys.len();
 

@@ -66,10 +66,7 @@ fn stored<'r>(
     record: &'r [u8],
 ) -> Result<Option<Pair<&'r [u8]>>, Fault> {
     let foreign = || {
-        Fault::corrupt(
-            schema::place(on_disk),
-            "it is stored in a pinned namespace, but is not a key-value pair",
-        )
+        schema::corrupt(on_disk, "it is stored in a pinned namespace, but is not a key-value pair")
     };
     (mvcc::kind(on_disk, record)? == Kind::Put)
         .then(|| mvcc::pair(key, version, record).ok_or_else(foreign))
@@ -136,7 +133,7 @@ impl Pairs<'_> {
                 has_more = walk.pass(|cursor, part, version| {
                     key.clear();
                     schema::put_data_key(&mut key, part)
-                        .ok_or_else(|| Fault::corrupt(schema::place(part), "it does not parse"))?;
+                        .ok_or_else(|| schema::corrupt(part, "it does not parse"))?;
 
                     let user = &key[NAMESPACE_PREFIX_BYTES..];
                     let mut is_replaced = false;

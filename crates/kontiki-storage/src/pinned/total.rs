@@ -12,6 +12,7 @@
 
 use kontiki_types::{Fault, KeyRange, Version};
 
+use crate::engine::sampler::record_bytes;
 use crate::engine::{Cursor, Engine};
 use crate::record::is_tombstone;
 use crate::schema;
@@ -100,10 +101,6 @@ pub struct Recount {
     bytes: u64,
 }
 
-fn record_bytes(cursor: &dyn Cursor) -> u64 {
-    (cursor.key().len() + cursor.value().len()) as u64
-}
-
 impl Recount {
     /// Counts the next records, bypassing the block cache. Returns whether the count is finished.
     pub(crate) fn step(&mut self, engine: &dyn Engine) -> Result<bool, Fault> {
@@ -120,10 +117,7 @@ impl Recount {
             }
 
             let no_data = || {
-                Fault::corrupt(
-                    schema::place(cursor.key()),
-                    "it is stored among the data records, but is not one",
-                )
+                schema::corrupt(cursor.key(), "it is stored among the data records, but is not one")
             };
             let (part, version) = schema::split_data(cursor.key()).ok_or_else(no_data)?;
             let bytes = record_bytes(cursor.as_ref());

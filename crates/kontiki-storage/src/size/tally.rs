@@ -120,5 +120,5 @@ pub(super) fn key_part(cursor: &dyn Cursor) -> Result<&[u8], Fault> {
 }
 
 pub(super) fn no_data(key: &[u8]) -> Fault {
-    Fault::corrupt(schema::place(key), "it is stored among the data records, but is not one")
+    schema::corrupt(key, "it is stored among the data records, but is not one")
 }

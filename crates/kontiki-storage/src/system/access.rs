@@ -10,7 +10,7 @@ use kontiki_types::logins::Logins;
 use kontiki_types::namespace::{Namespace, Namespaces, Quotas};
 use kontiki_types::{Condition, Fault, KeyRange, NamespaceId, Op, Row, Version, encoding, key};
 
-use super::{decode, numbered, prefixed, rows, value};
+use super::{corrupt, decode, named, numbered, prefixed, put, rows, value};
 use crate::machine::MachineReader;
 
 const HEAD: &[u8] = b"access";
@@ -26,15 +26,11 @@ const ROW: &[u8] = b"audit/";
 /// The maximum number of audit rows that are read at once.
 const PAGE_ROWS: u64 = 256;
 
-fn system_key(name: &[u8]) -> Bytes {
-    key::internal(NamespaceId::SYSTEM, name)
-}
-
 /// Reads the access rules, the namespaces and etcd's accounts and roles of a cluster that has been
 /// created, all at one version. Returns `None` if the rules are no newer than version `known`.
 pub fn read_policy(reader: &MachineReader, known: u64) -> Result<Option<Policy>, Fault> {
     let at = reader.clock();
-    let head = value(reader, system_key(HEAD), at)?
+    let head = value(reader, named(HEAD), at)?
         .unwrap_or_else(|| Rules::empty(Rules::UNWRITTEN, Mode::Open).head);
     if head.version <= known {
         return Ok(None);
@@ -47,14 +43,11 @@ pub fn read_policy(reader: &MachineReader, known: u64) -> Result<Option<Policy>,
     let rules = Rules { head, users: users.collect::<Result<_, Fault>>()? };
     let stored: Vec<Namespace> =
         rows(reader, prefixed(NAMESPACE), at)?.iter().map(namespace).collect::<Result<_, _>>()?;
-    let next = value(reader, system_key(NEXT_NAMESPACE), at)?.unwrap_or_default();
+    let next = value(reader, named(NEXT_NAMESPACE), at)?.unwrap_or_default();
     let mut logins = Logins::default();
     for row in rows(reader, prefixed(LOGINS), at)? {
-        let added =
-            logins.add_record(&row.key[key::NAMESPACE_PREFIX_BYTES + LOGINS.len()..], &row.value);
-        added.map_err(|error| {
-            Fault::corrupt(format!("system key `{}`", key::display(&row.key)), error.to_string())
-        })?;
+        let suffix = &row.key[key::NAMESPACE_PREFIX_BYTES + LOGINS.len()..];
+        logins.add_record(suffix, &row.value).map_err(|error| corrupt(&row, error))?;
     }
     Ok(Some(Policy::with_logins(rules, Namespaces::of(next, stored), logins)))
 }
@@ -63,7 +56,7 @@ pub fn read_policy(reader: &MachineReader, known: u64) -> Result<Option<Policy>,
 pub fn change_logins(before: &Logins, after: &Logins) -> Vec<Op<Bytes>> {
     let mut stale = before.records();
     let mut ops = Vec::new();
-    let key_of = |suffix: &[u8]| system_key(&[LOGINS, suffix].concat());
+    let key_of = |suffix: &[u8]| named(&[LOGINS, suffix].concat());
     for (suffix, value) in after.records() {
         if stale.remove(&suffix).as_ref() != Some(&value) {
             ops.push(Op::Put { key: key_of(&suffix), value: value.into() });
@@ -76,28 +69,24 @@ pub fn change_logins(before: &Logins, after: &Logins) -> Vec<Op<Bytes>> {
 /// Decodes the record of a user. From cluster level 18 on, the authorities of its keys may be
 /// appended to it.
 fn user(row: &Row) -> Result<User, Fault> {
-    if let Ok(plain) = encoding::decode(&row.value) {
-        return Ok(plain);
-    }
-    let (mut user, authorities): (User, _) = decode(row)?;
-    set_authorities(user.keys.iter_mut(), authorities);
-    Ok(user)
+    let decoded = encoding::decode_parts(&row.value, |parts| {
+        let mut user: User = parts.required()?;
+        set_authorities(user.keys.iter_mut(), parts.or_default()?);
+        Ok(user)
+    });
+    decoded.map_err(|error| corrupt(row, error))
 }
 
 /// Decodes the record of a namespace. From cluster level 11 on, its `named_at` field may be
 /// appended to it, and from level 16 on, its quota `total_bytes` may follow that.
 fn namespace(row: &Row) -> Result<Namespace, Fault> {
-    if let Ok(plain) = encoding::decode(&row.value) {
-        return Ok(plain);
-    }
-    let (mut namespace, named_at, total_bytes) =
-        match encoding::decode::<(Namespace, Version)>(&row.value) {
-            Ok((namespace, named_at)) => (namespace, named_at, Quotas::UNLIMITED),
-            Err(_) => decode(row)?,
-        };
-    namespace.named_at = named_at;
-    namespace.quotas.total_bytes = total_bytes;
-    Ok(namespace)
+    let decoded = encoding::decode_parts(&row.value, |parts| {
+        let mut namespace: Namespace = parts.required()?;
+        namespace.named_at = parts.or_default()?;
+        namespace.quotas.total_bytes = parts.optional()?.unwrap_or(Quotas::UNLIMITED);
+        Ok(namespace)
+    });
+    decoded.map_err(|error| corrupt(row, error))
 }
 
 /// Returns two operations. The first stores a namespace's record, or deletes it if `table` lacks
@@ -105,65 +94,60 @@ fn namespace(row: &Row) -> Result<Namespace, Fault> {
 pub fn set_namespace(table: &Namespaces, id: NamespaceId) -> [Op<Bytes>; 2] {
     let key = numbered(NAMESPACE, id.0.into());
     let record = match table.get(id) {
-        Some(namespace) if namespace.quotas.total_bytes != Quotas::UNLIMITED => Op::Put {
-            key,
-            value: encoding::encode(&(namespace, namespace.named_at, namespace.quotas.total_bytes))
-                .into(),
-        },
-        Some(namespace) if namespace.named_at > Version::ZERO => {
-            Op::Put { key, value: encoding::encode(&(namespace, namespace.named_at)).into() }
+        Some(namespace) if namespace.quotas.total_bytes != Quotas::UNLIMITED => {
+            put(key, &(namespace, namespace.named_at, namespace.quotas.total_bytes))
         }
-        Some(namespace) => Op::Put { key, value: encoding::encode(namespace).into() },
+        Some(namespace) if namespace.named_at > Version::ZERO => {
+            put(key, &(namespace, namespace.named_at))
+        }
+        Some(namespace) => put(key, namespace),
         None => Op::Delete { key },
     };
-    [
-        record,
-        Op::Put { key: system_key(NEXT_NAMESPACE), value: encoding::encode(&table.next()).into() },
-    ]
+    [record, put(named(NEXT_NAMESPACE), &table.next())]
 }
 
 /// Reads the former names of pinned (etcd-compatible) namespaces that were renamed or deleted,
 /// oldest first.
 pub fn read_former_pinned_names(reader: &MachineReader) -> Result<Vec<String>, Fault> {
-    Ok(value(reader, system_key(FORMER_PINNED_NAMES), reader.clock())?.unwrap_or_default())
+    Ok(value(reader, named(FORMER_PINNED_NAMES), reader.clock())?.unwrap_or_default())
 }
 
 /// Returns the operation that stores the former names of pinned (etcd-compatible) namespaces,
 /// keeping only the newest names.
 pub fn put_former_pinned_names(names: &[String]) -> Op<Bytes> {
     let newest = &names[names.len().saturating_sub(FORMER_PINNED_NAMES_MAX)..];
-    Op::Put { key: system_key(FORMER_PINNED_NAMES), value: encoding::encode(&newest).into() }
+    put(named(FORMER_PINNED_NAMES), &newest)
 }
 
 /// Reads the namespace names that a rename or a deletion has freed, oldest first, each with the
 /// namespace that last had it.
 pub fn read_former_names(reader: &MachineReader) -> Result<Vec<(String, NamespaceId)>, Fault> {
-    Ok(value(reader, system_key(FORMER_NAMES), reader.clock())?.unwrap_or_default())
+    Ok(value(reader, named(FORMER_NAMES), reader.clock())?.unwrap_or_default())
 }
 
 /// Returns the operation that stores the freed namespace names, keeping only the newest names.
 pub fn put_former_names(names: &[(String, NamespaceId)]) -> Op<Bytes> {
     let newest = &names[names.len().saturating_sub(FORMER_NAMES_MAX)..];
-    Op::Put { key: system_key(FORMER_NAMES), value: encoding::encode(&newest).into() }
+    put(named(FORMER_NAMES), &newest)
 }
 
 /// Returns a condition that the access rules have not changed since `head` was read.
 pub fn head_is(head: &RulesHead) -> Condition<Bytes> {
     match head.version {
-        ..=Rules::UNWRITTEN => Condition::Absent { key: system_key(HEAD) },
-        _ => Condition::ValueIs { key: system_key(HEAD), value: encoding::encode(head).into() },
+        ..=Rules::UNWRITTEN => Condition::Absent { key: named(HEAD) },
+        _ => Condition::ValueIs { key: named(HEAD), value: encoding::encode(head).into() },
     }
 }
 
 /// Returns the operation that stores the access rules other than the users: their version, the mode
 /// and the nodes' certificate keys.
 pub fn put_head(head: &RulesHead) -> Op<Bytes> {
-    Op::Put { key: system_key(HEAD), value: encoding::encode(head).into() }
+    put(named(HEAD), head)
 }
 
 /// Sets a user, or removes it.
 pub fn set_user(name: &str, user: Option<&User>) -> Op<Bytes> {
-    let key = system_key(&[USER, name.as_bytes()].concat());
+    let key = named(&[USER, name.as_bytes()].concat());
     let Some(user) = user else { return Op::Delete { key } };
     let value = match authorities_of(user.keys.iter()) {
         Some(authorities) => encoding::encode(&(user, authorities)),
@@ -174,7 +158,7 @@ pub fn set_user(name: &str, user: Option<&User>) -> Op<Bytes> {
 
 /// Returns the number of the last audit row, or 0 if there is none.
 pub fn last_audit_row(reader: &MachineReader) -> Result<u64, Fault> {
-    Ok(value(reader, system_key(LAST_ROW), reader.clock())?.unwrap_or(0))
+    Ok(value(reader, named(LAST_ROW), reader.clock())?.unwrap_or(0))
 }
 
 /// Reads the next page of audit rows after number `after`. The result is empty if there are none.
@@ -190,8 +174,8 @@ pub fn read_audit(reader: &MachineReader, after: u64) -> Result<Vec<AuditRow>, F
 pub fn append_audit(row: &AuditRow) -> (Condition<Bytes>, [Op<Bytes>; 3]) {
     let key = numbered(ROW, row.number);
     let ops = [
-        Op::Put { key: key.clone(), value: encoding::encode(row).into() },
-        Op::Put { key: system_key(LAST_ROW), value: encoding::encode(&row.number).into() },
+        put(key.clone(), row),
+        put(named(LAST_ROW), &row.number),
         Op::Delete { key: numbered(ROW, row.number.saturating_sub(AUDIT_ROWS_MAX)) },
     ];
     (Condition::Absent { key }, ops)

@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kontiki_types::{ClusterId, Fault, NamespaceId, NodeId, Op, Row, encoding, key};
+use kontiki_types::{ClusterId, Fault, NamespaceId, NodeId, Op, Row};
 
-use super::{cluster_key, decode, numbered, prefixed, rows, value};
+use super::{cluster_key, corrupt, decode, numbered, prefixed, put, rows, value};
 use crate::machine::MachineReader;
 
 const REPLICAS: &[u8] = b"replicas/";
@@ -33,7 +33,7 @@ pub fn read_namespace_replicas(
 pub fn set_namespace_replicas(id: NamespaceId, replicas: Option<u32>) -> Op<Bytes> {
     let key = numbered(REPLICAS, id.0.into());
     match replicas {
-        Some(replicas) => Op::Put { key, value: encoding::encode(&replicas).into() },
+        Some(replicas) => put(key, &replicas),
         None => Op::Delete { key },
     }
 }
@@ -57,12 +57,7 @@ pub fn set_readmitted(node: NodeId, is_readmitted: bool) -> Op<Bytes> {
 fn number<T: TryFrom<u64>>(row: &Row) -> Result<T, Fault> {
     let number =
         row.key.last_chunk::<8>().and_then(|last| T::try_from(u64::from_be_bytes(*last)).ok());
-    number.ok_or_else(|| {
-        Fault::corrupt(
-            format!("system key `{}`", key::display(&row.key)),
-            "it ends with no valid id".to_owned(),
-        )
-    })
+    number.ok_or_else(|| corrupt(row, "it ends with no valid id"))
 }
 
 #[cfg(test)]

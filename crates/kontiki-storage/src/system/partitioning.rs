@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kontiki_types::key::{self, NAMESPACE_PREFIX_BYTES};
+use kontiki_types::key::NAMESPACE_PREFIX_BYTES;
 use kontiki_types::partitioning::{BoundaryReason, PartitionSettings};
-use kontiki_types::{Condition, Fault, NamespaceId, Op, PartitionId, encoding};
+use kontiki_types::{Condition, Fault, Op, PartitionId, encoding};
 
-use super::{decode, prefixed, rows, value};
+use super::{decode, named, prefixed, put, rows, value};
 use crate::machine::MachineReader;
 
 const NEXT: &[u8] = b"next-partition";
@@ -91,7 +91,7 @@ pub fn read_reasons(reader: &MachineReader) -> Result<BTreeMap<Bytes, BoundaryRe
 pub fn set_reason(at: &[u8], reason: Option<BoundaryReason>) -> Op<Bytes> {
     let key = named(&[REASON, at].concat());
     match reason {
-        Some(reason) => Op::Put { key, value: encoding::encode(&reason.name()).into() },
+        Some(reason) => put(key, &reason.name()),
         None => Op::Delete { key },
     }
 }
@@ -104,11 +104,7 @@ pub fn read_merges_unknown(reader: &MachineReader) -> Result<bool, Fault> {
 
 /// Records that merges may cross partition boundaries of unknown origin.
 pub fn put_merges_unknown() -> Op<Bytes> {
-    Op::Put { key: named(MERGE_UNKNOWN), value: encoding::encode(&true).into() }
-}
-
-fn named(name: &[u8]) -> Bytes {
-    key::internal(NamespaceId::SYSTEM, name)
+    put(named(MERGE_UNKNOWN), &true)
 }
 
 fn replace(key: Bytes, known: Option<Vec<u8>>, value: Vec<u8>) -> (Condition<Bytes>, Op<Bytes>) {

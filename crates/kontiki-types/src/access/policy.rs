@@ -79,13 +79,7 @@ enum Kind<'p> {
 impl Policy {
     /// Builds the policy of a cluster whose only namespace is `default`.
     pub fn new(rules: Rules) -> Self {
-        Self::with(rules, Namespaces::default())
-    }
-
-    /// Builds the policy from rules and namespaces. Grants in permanently removed namespaces are
-    /// dropped here, because no single write could remove them from all users.
-    pub fn with(rules: Rules, namespaces: Namespaces) -> Self {
-        Self::with_logins(rules, namespaces, Logins::default())
+        Self::with_logins(rules, Namespaces::default(), Logins::default())
     }
 
     /// Like [`Policy::with`], and adds the permissions of etcd's roles to the grants of their
@@ -154,44 +148,21 @@ impl Policy {
 
     /// Decodes the output of [`Policy::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        match encoding::decode(bytes) {
-            Err(DecodeError::Trailing(_)) => {}
-            rules => return rules.map(Self::new),
-        }
-
-        match encoding::decode(bytes) {
-            Err(DecodeError::Trailing(_)) => {}
-            both => return both.map(|(rules, namespaces)| Self::with(rules, namespaces)),
-        }
-
-        type Named = (Rules, Namespaces, Vec<(Version, NamespaceId)>);
-        type Limited = (Named, Vec<(NamespaceId, u64)>);
-        type Whole = (Limited, Logins);
-
-        let whole = || match encoding::decode::<Whole>(bytes) {
-            Err(DecodeError::Trailing(_)) => {
-                encoding::decode::<(Whole, Vec<Option<AuthorityId>>)>(bytes)
+        encoding::decode_parts(bytes, |parts| {
+            let mut rules: Rules = parts.required()?;
+            let mut namespaces: Namespaces = parts.or_default()?;
+            for (version, id) in parts.or_default::<Vec<_>>()? {
+                namespaces.set_named_at(id, version);
             }
-            whole => Ok((whole?, Vec::new())),
-        };
-        let ((((mut rules, mut namespaces, namings), totals), logins), authorities) =
-            match encoding::decode::<Named>(bytes) {
-                Err(DecodeError::Trailing(_)) => match encoding::decode::<Limited>(bytes) {
-                    Err(DecodeError::Trailing(_)) => whole()?,
-                    limited => ((limited?, Logins::default()), Vec::new()),
-                },
-                named => (((named?, Vec::new()), Logins::default()), Vec::new()),
-            };
-        set_authorities(rules.users.values_mut().flat_map(|user| &mut user.keys), authorities);
+            for (id, quota) in parts.or_default::<Vec<_>>()? {
+                namespaces.set_total_quota(id, quota);
+            }
 
-        for (id, quota) in totals {
-            namespaces.set_total_quota(id, quota);
-        }
-
-        for (version, id) in namings {
-            namespaces.set_named_at(id, version);
-        }
-        Ok(Self::with_logins(rules, namespaces, logins))
+            let logins = parts.or_default()?;
+            let keys = rules.users.values_mut().flat_map(|user| &mut user.keys);
+            set_authorities(keys, parts.or_default()?);
+            Ok(Self::with_logins(rules, namespaces, logins))
+        })
     }
 
     /// etcd's accounts and roles.

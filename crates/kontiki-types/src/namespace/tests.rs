@@ -143,9 +143,9 @@ fn the_versions_of_names_that_were_taken_over_follow_the_table() {
     use crate::access::{Policy, Rules};
     let mut table = Namespaces::default();
     let id = create("orders").apply(&mut table, 0).expect("created");
-    let before = Policy::with(Rules::default(), table.clone()).encode();
+    let before = Policy::with_logins(Rules::default(), table.clone(), Default::default()).encode();
     table.set_named_at(id, Version(5));
-    let after = Policy::with(Rules::default(), table.clone()).encode();
+    let after = Policy::with_logins(Rules::default(), table.clone(), Default::default()).encode();
     assert_eq!(after, [&before[..], &[1, 5, 2]].concat());
     assert_eq!(Policy::decode(&after).expect("decodes").namespaces(), &table);
     assert_eq!(Policy::decode(&before).expect("decodes").named_after(Version::ZERO).count(), 0);
@@ -156,10 +156,10 @@ fn the_quotas_of_total_bytes_follow_the_versions_of_names() {
     use crate::access::{Policy, Rules};
     let mut table = Namespaces::default();
     let id = create("etcd").apply(&mut table, 0).expect("created");
-    let before = Policy::with(Rules::default(), table.clone()).encode();
+    let before = Policy::with_logins(Rules::default(), table.clone(), Default::default()).encode();
     assert_eq!(Policy::decode(&before).expect("decodes").namespaces(), &table);
     table.set_total_quota(id, 7);
-    let after = Policy::with(Rules::default(), table.clone()).encode();
+    let after = Policy::with_logins(Rules::default(), table.clone(), Default::default()).encode();
     assert_eq!(after, [&before[..], &[0, 1, 2, 7]].concat());
     assert_eq!(Policy::decode(&after).expect("decodes").namespaces(), &table);
     assert_eq!(
