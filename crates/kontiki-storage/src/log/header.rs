@@ -29,6 +29,7 @@
 use bytes::Bytes;
 use kontiki_types::{Fault, PartitionId, StoreId};
 
+use super::damaged;
 use super::frame::align;
 use super::index::{Bounds, HardState};
 use super::record::{Cursor, put_bytes};
@@ -101,14 +102,9 @@ impl Header {
     pub(crate) fn length(place: &str, prefix: &[u8]) -> Result<u64, Fault> {
         let (Some((format, rest)), true) = (prefix.split_first(), prefix.len() >= PREFIX_BYTES)
         else {
-            return Err(Fault::corrupt(
-                format!("{place} at byte 0"),
-                format!(
-                    "it has {} bytes and was truncated inside its header; {}",
-                    prefix.len(),
-                    super::ADVICE
-                ),
-            ));
+            let detail =
+                format!("it has {} bytes and was truncated inside its header", prefix.len());
+            return Err(damaged(place, 0, &detail));
         };
 
         if !rest.starts_with(MAGIC) {
@@ -137,14 +133,10 @@ impl Header {
 
         let length = Cursor(prefix.get(12..).unwrap_or_default()).u32().unwrap_or_default();
         if !(FIXED_BYTES..=HEADER_BYTES_MAX).contains(&length) || !length.is_multiple_of(8) {
-            return Err(Fault::corrupt(
-                format!("{place} at byte 12"),
-                format!(
-                    "the header's length is {length}, it is {FIXED_BYTES} or more and a multiple \
-                     of 8; {}",
-                    super::ADVICE
-                ),
-            ));
+            let detail = format!(
+                "the header's length is {length}, it is {FIXED_BYTES} or more and a multiple of 8"
+            );
+            return Err(damaged(place, 12, &detail));
         }
         Ok(u64::from(length))
     }
@@ -152,9 +144,7 @@ impl Header {
     /// Decodes a whole header; [`Header::length`] says how long it is.
     pub(crate) fn decode(place: &str, bytes: &[u8]) -> Result<Self, Fault> {
         let length = Self::length(place, bytes.get(..PREFIX_BYTES).unwrap_or(bytes))?;
-        let bad = |detail: String| {
-            Fault::corrupt(format!("{place} at byte 8"), format!("{detail}; {}", super::ADVICE))
-        };
+        let bad = |detail: String| damaged(place, 8, &detail);
         if (bytes.len() as u64) < length {
             return Err(bad(format!(
                 "the header has {length} bytes, but the file ends after {}: it was truncated",

@@ -79,6 +79,11 @@ const FILL_BYTES: u64 = 1024 * 1024;
 const ADVICE: &str = "keep what is here, and restore this directory from a backup or replace this \
                       node by a new one (the other replicas have the data)";
 
+/// Returns the fault for damage at byte `offset` of the file at `place`.
+fn damaged(place: &str, offset: u64, detail: &str) -> Fault {
+    Fault::corrupt(format!("{place} at byte {offset}"), format!("{detail}; {ADVICE}"))
+}
+
 /// Settings of a log. All defaults come from `limits`; tests use small ones.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogOptions {

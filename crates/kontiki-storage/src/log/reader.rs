@@ -9,10 +9,10 @@ use bytes::Bytes;
 use kontiki_types::{Fault, PartitionId};
 use parking_lot::RwLock;
 
-use super::RecoveredGroup;
 use super::index::{Index, Location};
 use super::record::{ENTRY_HEADER_BYTES, entry_payload};
 use super::segment::Segment;
+use super::{RecoveredGroup, damaged};
 use crate::disk::CallAges;
 
 /// Entries at most this many bytes apart are read with one system call. Reading other groups'
@@ -244,10 +244,7 @@ impl Run {
                 let detail = format!(
                     "here should be entry {index} of {group}, but its CRC-32 or its header is wrong"
                 );
-                Fault::corrupt(
-                    format!("{place} at byte {offset}"),
-                    format!("{detail}; {}", super::ADVICE),
-                )
+                damaged(place, *offset, &detail)
             })?;
             out.push((*index, payload));
         }

@@ -103,14 +103,7 @@ const ENTRY_CRC_AT: usize = 21;
 impl Record {
     /// Returns the Raft group that the record belongs to.
     pub fn group(&self) -> PartitionId {
-        match self {
-            Self::Entry { group, .. }
-            | Self::Truncate { group, .. }
-            | Self::Purge { group, .. }
-            | Self::Vote { group, .. }
-            | Self::Committed { group, .. }
-            | Self::Forget { group } => *group,
-        }
+        self.view().group()
     }
 
     /// Returns the size of the encoded record, in bytes.

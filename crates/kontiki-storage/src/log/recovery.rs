@@ -33,7 +33,7 @@ use super::index::{Index, Location};
 use super::preallocation::{Draft, Preallocation, Retired};
 use super::record::decode;
 use super::segment::{FileKind, Segment, Window};
-use super::{ADVICE, LogOptions, TornTail};
+use super::{ADVICE, LogOptions, TornTail, damaged};
 use crate::disk::Disk;
 
 /// The chunk size when searching for valid frames after an invalid one.
@@ -162,9 +162,9 @@ fn walk(disk: &dyn Disk, ids: &BTreeSet<u64>) -> Result<Vec<Link>, Fault> {
         if id < oldest || (id > oldest && previous >= id) {
             let detail = format!(
                 "it names segment {previous} as its predecessor and {oldest} as the oldest of the \
-                 log; {ADVICE}"
+                 log"
             );
-            return Err(Fault::corrupt(format!("{} at byte 32", segment.place), detail));
+            return Err(damaged(&segment.place, 32, &detail));
         }
 
         let place = segment.place.clone();
@@ -319,7 +319,6 @@ impl Replay {
 
     /// Checks that a segment begins with the state that replaying its predecessors produced.
     fn check_header(&self, link: &Link) -> Result<(), Fault> {
-        let place = || format!("{} at byte 56", link.segment.place);
         if link.header.first_sequence != self.sequence {
             let stored = link.header.first_sequence;
             let found = self.sequence;
@@ -328,12 +327,12 @@ impl Replay {
                  frame {}",
                 found - 1
             );
-            return Err(Fault::corrupt(place(), format!("{detail}; {ADVICE}")));
+            return Err(damaged(&link.segment.place, 56, &detail));
         }
         if link.header.groups != self.index.hard_states() {
             let detail =
                 "the votes and purge points in its header are not those of the segments before it";
-            return Err(Fault::corrupt(place(), format!("{detail}; {ADVICE}")));
+            return Err(damaged(&link.segment.place, 56, detail));
         }
         Ok(())
     }
@@ -354,10 +353,7 @@ impl Replay {
                         "frame {sequence} is bad ({why}), but the next segment recorded good \
                          frames up to byte {end}"
                     );
-                    return Err(Fault::corrupt(
-                        format!("{} at byte {offset}", link.segment.place),
-                        format!("{detail}; {ADVICE}"),
-                    ));
+                    return Err(damaged(&link.segment.place, offset, &detail));
                 }
             }
         }
@@ -365,9 +361,9 @@ impl Replay {
         if offset > end {
             let detail = format!(
                 "the next segment recorded its end there, but its first frame starts at byte \
-                 {offset}; {ADVICE}"
+                 {offset}"
             );
-            return Err(Fault::corrupt(format!("{} at byte {end}", link.segment.place), detail));
+            return Err(damaged(&link.segment.place, end, &detail));
         }
 
         self.end = end;
@@ -428,9 +424,9 @@ impl Replay {
                 let detail = format!(
                     "frame {frame} is bad ({why}), but frame {later} at byte {at} is good and was \
                      written after frame {frame} was durable: this is damage, not an interrupted \
-                     write; {ADVICE}"
+                     write"
                 );
-                return Err(Fault::corrupt(format!("{place} at byte {bad}"), detail));
+                return Err(damaged(place, bad, &detail));
             }
             any |= good;
             offset = at + if good { found.total_bytes() } else { FRAME_ALIGN };
@@ -447,9 +443,7 @@ impl Replay {
         header: FrameHeader,
         body: &[u8],
     ) -> Result<u64, Fault> {
-        let bad = |at: u64, detail: String| {
-            Fault::corrupt(format!("{} at byte {at}", segment.place), format!("{detail}; {ADVICE}"))
-        };
+        let bad = |at: u64, detail: String| damaged(&segment.place, at, &detail);
         if header.sequence != self.sequence {
             return Err(bad(
                 offset,
@@ -475,12 +469,12 @@ impl Replay {
     fn check_complete(&self, disk: &dyn Disk, oldest: u64) -> Result<(), Fault> {
         for (group, index) in &self.index.groups {
             if let Some((from, to)) = index.missing() {
-                let place = format!("{} at byte 64", disk.place(&FileKind::Segment(oldest).name()));
+                let place = disk.place(&FileKind::Segment(oldest).name());
                 let detail = format!(
                     "entries {from} to {} of {group} should be in the log, but are in no segment",
                     to - 1
                 );
-                return Err(Fault::corrupt(place, format!("{detail}; {ADVICE}")));
+                return Err(damaged(&place, 64, &detail));
             }
         }
         Ok(())
@@ -511,11 +505,9 @@ fn move_newest(
     while offset < end {
         let FrameAt::Good(found, body) = frame_at(&mut window, offset, end)? else {
             spares.discard(&draft);
-            let detail = format!(
-                "the frame was good a moment ago and is bad now: the disk gives different bytes \
-                 each time; {ADVICE}"
-            );
-            return Err(Fault::corrupt(format!("{} at byte {offset}", old.place), detail));
+            let detail = "the frame was good a moment ago and is bad now: the disk gives different \
+                          bytes each time";
+            return Err(damaged(&old.place, offset, detail));
         };
         frame.fill_encoded(body);
         out.extend_from_slice(frame.finish(id, found.sequence, found.synced));

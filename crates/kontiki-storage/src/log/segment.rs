@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use kontiki_types::Fault;
 
+use super::damaged;
 use super::header::{Header, PREFIX_BYTES};
 use crate::disk::{Disk, DiskFile};
 
@@ -67,20 +68,16 @@ impl Segment {
         let length = segment.size;
         let header = segment.header()?;
         if header.id != id {
-            let detail = format!(
-                "it holds segment {}, so the file was renamed or copied; {}",
-                header.id,
-                super::ADVICE
-            );
-            return Err(Fault::corrupt(format!("{} at byte 16", segment.place), detail));
+            let detail =
+                format!("it holds segment {}, so the file was renamed or copied", header.id);
+            return Err(damaged(&segment.place, 16, &detail));
         }
         if length < header.size {
             let detail = format!(
-                "the file ends here, but it was {} bytes long: it was truncated; {}",
-                header.size,
-                super::ADVICE
+                "the file ends here, but it was {} bytes long: it was truncated",
+                header.size
             );
-            return Err(Fault::corrupt(format!("{} at byte {length}", segment.place), detail));
+            return Err(damaged(&segment.place, length, &detail));
         }
         segment.size = header.size;
         Ok((segment, header))
