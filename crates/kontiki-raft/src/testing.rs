@@ -17,6 +17,7 @@ use kontiki_types::{NodeId, PartitionId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use crate::base::transport::Answers;
 use crate::node::groups::Groups;
 use crate::{Envelope, Exec, LogWriter, Member, Members, Suspicion, Transport, TransportError};
 
@@ -82,9 +83,6 @@ struct Inner {
     /// enables recording.
     kept: Option<Vec<(NodeId, Envelope)>>,
 }
-
-/// The replies of a stream.
-type Answers = BoxStream<'static, Result<Envelope, TransportError>>;
 
 /// Replaces one message with any number of messages. A `None` among them breaks the stream.
 pub(crate) type Tamper = Box<dyn FnMut(Envelope) -> Vec<Option<Envelope>> + Send>;

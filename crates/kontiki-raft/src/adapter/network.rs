@@ -25,7 +25,7 @@ use crate::adapter::log_store::GroupLog;
 use crate::adapter::peer::{Peer, SnapshotSending};
 use crate::adapter::pipeline::Pipeline;
 use crate::adapter::snapshot_sender;
-use crate::adapter::state_machine::SnapshotData;
+use crate::adapter::state_machine::{Snapshot, SnapshotData};
 use crate::base::codec::{self, TransferReply, TransferRequest, kind};
 use crate::base::identity::ReplicaIdentity;
 use crate::base::options::RaftOptions;
@@ -50,7 +50,6 @@ pub(crate) struct Factory {
 }
 
 type AppendReplies<'s> = BoxStream<'s, Result<AppendReply, RPCError<TypeConfig>>>;
-type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
 impl Factory {
     /// Creates the factory that connects one replica to the other replicas of its group.

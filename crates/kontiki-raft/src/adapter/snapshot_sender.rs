@@ -7,21 +7,22 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use futures::stream::{self, BoxStream};
+use futures::stream;
 use kontiki_storage::machine::Chunk;
 use kontiki_types::Fault;
 use openraft::errors::{ReplicationClosed, StreamingError, Unreachable};
 use openraft::raft::SnapshotResponse;
 use tokio::sync::mpsc;
+use tokio::time::error::Elapsed;
 
 use crate::adapter::peer::{Peer, SnapshotSending, harmless_vote};
-use crate::base::codec::kind;
-use crate::base::transport::{Envelope, TransportError};
+use crate::base::codec::{self, kind};
+use crate::base::transport::{Answers, Envelope, TransportError};
 use crate::base::type_config::{TypeConfig, Vote};
 use crate::log::exec::run_blocking;
 use crate::snapshot::registry::{ChunkStart, Pin};
 use crate::snapshot::wire::{Down, Up, chunk_crc};
-use crate::snapshot::{WINDOW_CHUNKS, count, while_progressing};
+use crate::snapshot::{WINDOW_CHUNKS, while_progressing};
 
 /// The timeout for opening the stream, including the connection.
 const SETUP: Duration = Duration::from_secs(2);
@@ -58,7 +59,7 @@ pub(crate) async fn send(
         }
         Err(error) => {
             transfer.may_resume = true;
-            count(&peer.snapshots.shared.counts.failed, 1);
+            peer.snapshots.shared.counts.lock().failed += 1;
             Err(StreamingError::Unreachable(Unreachable::new(&error)))
         }
     }
@@ -90,8 +91,7 @@ struct Attempt<'p> {
 /// The stream to the receiver, and its replies.
 struct TransferStream {
     out: mpsc::Sender<Envelope>,
-    answers: BoxStream<'static, Result<Envelope, TransportError>>,
-    progress_timeout: Duration,
+    answers: Answers,
 }
 
 impl Attempt<'_> {
@@ -123,7 +123,7 @@ impl Attempt<'_> {
                 outgoing.begin(&self.pin, *to_replica);
                 (next, from)
             }
-            Down::Have { vote } | Down::HigherVote { vote } => return Ok(vote),
+            Down::Have { vote } | Down::HigherVote { vote } => return Ok(vote.into()),
             other => return Err(self.refused(other)),
         };
 
@@ -145,10 +145,10 @@ impl Attempt<'_> {
                 Down::Installing => outgoing.touch(&self.pin),
                 Down::Ack { .. } => {}
                 Down::Installed { vote } | Down::Have { vote } => {
-                    count(&shared.counts.sent, 1);
-                    return Ok(vote);
+                    shared.counts.lock().sent += 1;
+                    return Ok(vote.into());
                 }
-                Down::HigherVote { vote } => return Ok(vote),
+                Down::HigherVote { vote } => return Ok(vote.into()),
                 other => return Err(self.refused(other)),
             }
         }
@@ -158,14 +158,13 @@ impl Attempt<'_> {
     async fn open(&self) -> Result<TransferStream, TransportError> {
         let (out, queue) = mpsc::channel(WINDOW_CHUNKS);
         let Pin { id, last, membership, export, .. } = &*self.pin;
-        let last = *last;
-        let membership = membership.clone();
+
         let must_restart = self.pin.must_restart(self.peer.to_replica);
         let offer = Up::Offer {
             id: *id,
-            vote: self.vote,
-            last,
-            membership,
+            vote: (&self.vote).into(),
+            last: last.into(),
+            membership: codec::encode_stored_membership(membership),
             header: export.header().encode().into(),
             must_restart,
         };
@@ -177,11 +176,7 @@ impl Attempt<'_> {
         let opened = self.peer.transport.snapshot(self.peer.to_node, messages.boxed(), SETUP).await;
         let answers = opened
             .inspect_err(|error| self.peer.from.identity.note_refused(self.peer.to_node, error))?;
-        Ok(TransferStream {
-            out,
-            answers,
-            progress_timeout: self.peer.snapshots.shared.options.progress_timeout(),
-        })
+        Ok(TransferStream { out, answers })
     }
 
     /// Sends all chunks, with a few of them unacknowledged at a time. Returns the position after
@@ -226,7 +221,7 @@ impl Attempt<'_> {
                         outgoing.touch(&self.pin);
                     }
                 }
-                Down::HigherVote { vote } => return Ok(Err(vote)),
+                Down::HigherVote { vote } => return Ok(Err(vote.into())),
                 other => return Err(self.refused(other)),
             }
         }
@@ -252,8 +247,9 @@ impl Attempt<'_> {
         self.pin.sent(self.peer.to_replica, &next);
         self.send(channel, &Up::Chunk { number, from: chunk.from, to: chunk.to, crc }, rows)
             .await?;
-        count(&shared.counts.sent_chunks, 1);
-        count(&shared.counts.sent_bytes, bytes as u64);
+        let mut counts = shared.counts.lock();
+        counts.sent_chunks += 1;
+        counts.sent_bytes += bytes as u64;
         Ok(next)
     }
 
@@ -277,14 +273,7 @@ impl Attempt<'_> {
         attachments: Vec<Bytes>,
     ) -> Result<(), TransportError> {
         let envelope = self.peer.envelope(kind::SNAPSHOT, message.encode(), attachments);
-        match while_progressing(
-            self.peer.transport.as_ref(),
-            self.peer.to_node,
-            channel.progress_timeout,
-            channel.out.send(envelope),
-        )
-        .await
-        {
+        match self.while_progressing(channel.out.send(envelope)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(self.broken("the stream ended")),
             Err(_) => Err(self.broken("the receiver accepted nothing in time")),
@@ -292,18 +281,17 @@ impl Attempt<'_> {
     }
 
     async fn answer(&self, channel: &mut TransferStream) -> Result<Down, TransportError> {
-        match while_progressing(
-            self.peer.transport.as_ref(),
-            self.peer.to_node,
-            channel.progress_timeout,
-            channel.answers.next(),
-        )
-        .await
-        {
+        match self.while_progressing(channel.answers.next()).await {
             Ok(Some(answer)) => Down::decode(&self.peer.checked(answer)?.payload),
             Ok(None) => Err(self.broken("the stream ended")),
             Err(_) => Err(self.broken("no answer came in time")),
         }
+    }
+
+    async fn while_progressing<T>(&self, step: impl Future<Output = T>) -> Result<T, Elapsed> {
+        let Peer { transport, to_node, snapshots, .. } = self.peer;
+        let progress_timeout = snapshots.shared.options.progress_timeout();
+        while_progressing(transport.as_ref(), *to_node, progress_timeout, step).await
     }
 
     fn broken(&self, what: &str) -> TransportError {

@@ -26,9 +26,9 @@ use crate::snapshot::check_view::CheckView;
 use crate::snapshot::registry::{Outgoing, Pin};
 use crate::snapshot::wire::TransferId;
 
-type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
+pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
 type Chunk = Vec<(Entry, Option<ApplyResponder<TypeConfig>>)>;
-type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotData>;
+pub(crate) type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
 /// openraft's handle to a snapshot. It never holds the data itself.
 pub(crate) enum SnapshotData {

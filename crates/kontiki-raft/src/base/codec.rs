@@ -48,7 +48,7 @@ const ENTRY_FORMAT: u8 = 1;
 pub(crate) const HEAD_BYTES: usize = 18;
 
 /// A log id, as it is stored and sent.
-#[derive(Clone, Copy, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WireLogId {
     term: u64,
     leader: u64,
@@ -56,7 +56,7 @@ pub(crate) struct WireLogId {
 }
 
 /// A vote, as it is stored and sent.
-#[derive(Clone, Copy, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WireVote {
     term: u64,
     leader: u64,
@@ -323,14 +323,22 @@ fn check_bodies(heads: usize, envelope: &Envelope) -> Result<(), TransportError>
     Ok(())
 }
 
-fn refused(what: &str, error: impl std::fmt::Display) -> TransportError {
+/// Returns the error for a message that does not parse.
+pub(crate) fn refused(what: &str, error: impl std::fmt::Display) -> TransportError {
     TransportError::refused(Refusal::Malformed, format!("{what} does not parse: {error}"))
+}
+
+/// Decodes the payload of a message. `what` names it in the error.
+pub(crate) fn parse<'p, T: Deserialize<'p>>(
+    what: &str,
+    payload: &'p [u8],
+) -> Result<T, TransportError> {
+    encoding::decode(payload).map_err(|error| refused(what, error))
 }
 
 /// Decodes an append request.
 pub(crate) fn decode_append(envelope: &Envelope) -> Result<AppendRequest, TransportError> {
-    let wire: WireAppend =
-        encoding::decode(&envelope.payload).map_err(|error| refused("append request", error))?;
+    let wire: WireAppend = parse("append request", &envelope.payload)?;
     check_bodies(wire.heads.len(), envelope)?;
     wire.with(envelope.attachments.iter().cloned())
 }
@@ -366,9 +374,7 @@ pub(crate) fn encode_append_reply(reply: &AppendReply) -> Bytes {
 
 /// Decodes the reply to one append request.
 pub(crate) fn decode_append_reply(payload: &[u8]) -> Result<AppendReply, TransportError> {
-    encoding::decode::<WireAppendReply>(payload)
-        .map(Into::into)
-        .map_err(|error| refused("append reply", error))
+    parse::<WireAppendReply>("append reply", payload).map(Into::into)
 }
 
 /// Encodes a vote or pre-vote request.
@@ -383,8 +389,7 @@ pub(crate) fn encode_vote_request(request: &VoteRequest) -> Bytes {
 /// Decodes a vote or pre-vote request, and whether it is part of a leadership transfer. The wire
 /// format does not name the leader that has started the transfer.
 pub(crate) fn decode_vote_request(payload: &[u8]) -> Result<(VoteRequest, bool), TransportError> {
-    let wire: WireVoteRequest =
-        encoding::decode(payload).map_err(|error| refused("vote request", error))?;
+    let wire: WireVoteRequest = parse("vote request", payload)?;
     Ok((VoteRequest::new(wire.vote.into(), wire.last.map(LogId::from)), wire.leadership_transfer))
 }
 
@@ -399,8 +404,7 @@ pub(crate) fn encode_vote_reply(reply: &VoteReply) -> Bytes {
 
 /// Decodes the reply to a vote or pre-vote request.
 pub(crate) fn decode_vote_reply(payload: &[u8]) -> Result<VoteReply, TransportError> {
-    let wire: WireVoteReply =
-        encoding::decode(payload).map_err(|error| refused("vote reply", error))?;
+    let wire: WireVoteReply = parse("vote reply", payload)?;
     Ok(VoteReply::new(Vote::from(wire.vote), wire.last.map(LogId::from), wire.granted))
 }
 
@@ -420,8 +424,7 @@ pub(crate) fn encode_transfer(request: &TransferRequest) -> Bytes {
 
 /// Decodes a leadership transfer request.
 pub(crate) fn decode_transfer(payload: &[u8]) -> Result<TransferRequest, TransportError> {
-    let wire: WireTransfer =
-        encoding::decode(payload).map_err(|error| refused("transfer request", error))?;
+    let wire: WireTransfer = parse("transfer request", payload)?;
     Ok(TransferRequest::new(wire.vote.into(), wire.to, wire.last.map(LogId::from)))
 }
 
@@ -450,8 +453,7 @@ pub(crate) fn encode_transfer_reply(reply: &TransferReply) -> Bytes {
 /// Decodes the reply to a leadership transfer request.
 pub(crate) fn decode_transfer_reply(payload: &[u8]) -> Result<TransferReply, TransportError> {
     use openraft::raft::TransferLeaderError as Refusal;
-    let wire: WireTransferReply =
-        encoding::decode(payload).map_err(|error| refused("transfer reply", error))?;
+    let wire: WireTransferReply = parse("transfer reply", payload)?;
     Ok(match wire {
         WireTransferReply::Accepted => Ok(()),
         WireTransferReply::VoteChanged { expected, actual } => {

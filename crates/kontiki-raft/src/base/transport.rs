@@ -156,6 +156,9 @@ impl TransportError {
     }
 }
 
+/// The replies on a stream.
+pub(crate) type Answers = BoxStream<'static, Result<Envelope, TransportError>>;
+
 /// Carries envelopes to other nodes. All groups share one channel per peer, and another one for
 /// snapshots.
 pub trait Transport: Send + Sync + 'static {
@@ -175,10 +178,7 @@ pub trait Transport: Send + Sync + 'static {
         to: NodeId,
         messages: BoxStream<'static, Envelope>,
         timeout: Duration,
-    ) -> BoxFuture<
-        'static,
-        Result<BoxStream<'static, Result<Envelope, TransportError>>, TransportError>,
-    >;
+    ) -> BoxFuture<'static, Result<Answers, TransportError>>;
 
     /// Opens a stream for a snapshot. It works like [`Transport::stream`], but uses a separate
     /// connection so that no other traffic waits behind it.
@@ -187,10 +187,7 @@ pub trait Transport: Send + Sync + 'static {
         to: NodeId,
         messages: BoxStream<'static, Envelope>,
         timeout: Duration,
-    ) -> BoxFuture<
-        'static,
-        Result<BoxStream<'static, Result<Envelope, TransportError>>, TransportError>,
-    >;
+    ) -> BoxFuture<'static, Result<Answers, TransportError>>;
 
     /// Returns when snapshot bytes last moved between this node and a peer, in either direction.
     /// This is needed because, on a slow link, one chunk may take longer than the transfer's

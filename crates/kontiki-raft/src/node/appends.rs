@@ -21,7 +21,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::base::codec::batched::{self, Append, NumberedReply};
 use crate::base::codec::{self, kind};
-use crate::base::transport::{Address, Envelope, Refusal, TransportError};
+use crate::base::transport::{Address, Answers, Envelope, Refusal, TransportError};
 use crate::base::type_config::{
     AppendReply, AppendRequest, LogId, append_bytes, child_start_position,
 };
@@ -29,8 +29,6 @@ use crate::base::worker;
 use crate::node::groups::Groups;
 use crate::replica::divergence::Contradiction;
 use crate::replica::group::Group;
-
-type Answers = BoxStream<'static, Result<Envelope, TransportError>>;
 
 /// A group is exempt from backpressure while its own apply backlog is at most the node's backlog
 /// limit divided by this number. A bulk load of one partition therefore does not slow down the

@@ -5,7 +5,8 @@ use kontiki_types::{NodeId, encoding};
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Duration, Instant};
 
-use crate::base::transport::{Envelope, Refusal, TransportError};
+use crate::base::codec;
+use crate::base::transport::{Envelope, TransportError};
 use crate::base::type_config::{LogId, Vote};
 use crate::node::groups::Groups;
 use crate::node::heartbeat_wire::{
@@ -49,22 +50,17 @@ impl Groups {
     /// Decodes a heartbeat, and fills in the list of one that repeats it.
     fn read_heartbeat(&self, message: &Envelope) -> Result<Heartbeat, TransportError> {
         if message.kind == HEARTBEAT {
-            return encoding::decode(&message.payload).map_err(|error| malformed(&error));
+            return codec::parse("a heartbeat", &message.payload);
         }
 
-        let Repeat { after, list, confirmed_us } =
-            encoding::decode(&message.payload).map_err(|error| malformed(&error))?;
+        let Repeat { after, list, confirmed_us } = codec::parse("a heartbeat", &message.payload)?;
         let kept = self
             .heartbeats()
             .kept_list(message.from_node, list)
-            .ok_or_else(|| malformed(&"its list is not known here"))?;
+            .ok_or_else(|| codec::refused("a heartbeat", "its list is not known here"))?;
         let idle = kept.iter().map(|idle| IdleGroup { confirmed_us, ..idle.clone() }).collect();
         Ok(Heartbeat { after, idle })
     }
-}
-
-pub(crate) fn malformed(error: &dyn std::fmt::Display) -> TransportError {
-    TransportError::refused(Refusal::Malformed, format!("a heartbeat does not parse: {error}"))
 }
 
 /// On a follower: quiesces if it is up to date with its leader, and returns whether it did. The

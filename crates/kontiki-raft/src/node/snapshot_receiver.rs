@@ -15,21 +15,18 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::adapter::state_machine::{Received, SnapshotData};
-use crate::base::codec::{self, kind};
-use crate::base::transport::{Envelope, Refusal, TransportError};
-use crate::base::type_config::{LogId, StoredMembership, TypeConfig, Vote};
+use crate::adapter::state_machine::{Received, Snapshot, SnapshotData, SnapshotMeta};
+use crate::base::codec::{self, WireVote, kind};
+use crate::base::transport::{Answers, Envelope, Refusal, TransportError};
+use crate::base::type_config::{LogId, StoredMembership, Vote};
 use crate::log::disk_watch::DiskHang;
 use crate::log::exec::run_blocking;
 use crate::node::groups::Groups;
 use crate::replica::group::Group;
 use crate::snapshot::registry::Staged;
 use crate::snapshot::room::Room;
-use crate::snapshot::wire::{Down, Totals, TransferId, Up, chunk_crc};
-use crate::snapshot::{PROGRESS_TIMEOUT_MS_MIN, WINDOW_CHUNKS, count, while_progressing};
-
-type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
-type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotData>;
+use crate::snapshot::wire::{Down, MESSAGE, Totals, TransferId, Up, chunk_crc};
+use crate::snapshot::{PROGRESS_TIMEOUT_MS_MIN, WINDOW_CHUNKS, while_progressing};
 
 /// How often the sender is notified that the installation is still in progress. This is a quarter
 /// of the shortest timeout that a sender can have, so one or two messages may be late.
@@ -41,20 +38,15 @@ const INSTALLING_WITHIN: Duration = Duration::from_secs(600);
 impl Groups {
     /// Receives a snapshot. The stream of replies ends when the snapshot is installed, refused or
     /// interrupted.
-    pub fn receive_snapshot(
-        self: &Arc<Self>,
-        messages: BoxStream<'static, Envelope>,
-    ) -> BoxStream<'static, Result<Envelope, TransportError>> {
+    pub fn receive_snapshot(self: &Arc<Self>, messages: BoxStream<'static, Envelope>) -> Answers {
         let (out, answers) = mpsc::channel(2 * WINDOW_CHUNKS);
         let groups = self.clone();
         tokio::spawn(async move {
-            let stopping = groups.stopping().clone();
+            let stopped = groups.stopping().clone();
             let serving = serve(groups, messages, out.clone());
             let served = tokio::select! {
                 served = serving => served,
-                () = stopping.cancelled() => {
-                    Err(TransportError::Unreachable("this node is stopping".to_owned()))
-                }
+                () = stopped.cancelled() => Err(stopping()),
             };
             if let Err(error) = served {
                 let _ = out.send(Err(error)).await;
@@ -132,7 +124,7 @@ async fn serve(
     match received {
         Ok(()) => Ok(()),
         Err(error) => {
-            count(&groups.snapshots().counts.failed, 1);
+            groups.snapshots().counts.lock().failed += 1;
             if let Some(staged) = place.as_mut() {
                 staged.used = Instant::now();
             }
@@ -145,8 +137,17 @@ impl Session {
     fn offer(&self, message: &Envelope) -> Result<Offer, TransportError> {
         match Up::decode(&message.payload)? {
             Up::Offer { id, vote, last, membership, header, must_restart } => {
+                let membership = codec::decode_stored_membership(&membership)
+                    .map_err(|fault| codec::refused(MESSAGE, fault))?;
                 let header = Header::decode(&header).map_err(|fault| malformed(&fault))?;
-                Ok(Offer { id, vote, last, membership, header, must_restart })
+                Ok(Offer {
+                    id,
+                    vote: vote.into(),
+                    last: last.into(),
+                    membership,
+                    header,
+                    must_restart,
+                })
             }
             _ => Err(malformed(&"a snapshot begins with an offer")),
         }
@@ -161,7 +162,7 @@ impl Session {
             return Ok(Some(Down::Refused { why }));
         }
         if self.group.progress().applied().0 >= Some(offer.last) {
-            return Ok(Some(Down::Have { vote: self.own_vote() }));
+            return Ok(Some(Down::Have { vote: (&self.own_vote()).into() }));
         }
         if let Some(why) = self.contradiction(offer) {
             return Ok(Some(Down::Refused { why }));
@@ -173,7 +174,7 @@ impl Session {
         let holds = holds.map_err(|fault| {
             TransportError::Unreachable(format!("the log cannot be read: {fault}"))
         })?;
-        Ok(holds.then(|| Down::Have { vote: self.own_vote() }))
+        Ok(holds.then(|| Down::Have { vote: (&self.own_vote()).into() }))
     }
 
     /// Returns the reason why an offer is invalid, if it is.
@@ -238,9 +239,9 @@ impl Session {
     }
 
     /// Returns this replica's vote if it is for a newer leader than the sender.
-    fn newer_vote(&self, sender: &Vote) -> Option<Vote> {
+    fn newer_vote(&self, sender: &Vote) -> Option<WireVote> {
         let own = self.own_vote();
-        (own.leader_id > sender.leader_id).then_some(own)
+        (own.leader_id > sender.leader_id).then(|| (&own).into())
     }
 
     /// Receives the missing chunks and finishes the transfer. If the transfer is interrupted, the
@@ -357,9 +358,9 @@ impl Session {
                 staged.last_crc = Some(crc);
                 staged.used = Instant::now();
                 *place = Some(staged);
-                let counts = &self.groups.snapshots().counts;
-                count(&counts.received_chunks, 1);
-                count(&counts.received_bytes, bytes);
+                let mut counts = self.groups.snapshots().counts.lock();
+                counts.received_chunks += 1;
+                counts.received_bytes += bytes;
                 Ok(Down::Ack { number })
             }
             // Nothing of this chunk was stored, so keep the earlier chunks: a correct copy may
@@ -426,11 +427,9 @@ impl Session {
         let vote = offer.vote;
         let installing = Box::pin(group.raft().install_full_snapshot(vote, snapshot));
         let installed = self.meanwhile(installing).await?;
-        let response = installed.map_err(|fatal| {
-            TransportError::Unreachable(format!("the replica has stopped: {fatal}"))
-        })?;
+        let response = installed.map_err(|fatal| super::inbound::stopped(&fatal))?;
 
-        count(&self.groups.snapshots().counts.installed, 1);
+        self.groups.snapshots().counts.lock().installed += 1;
         tracing::info!(
             %partition,
             rows = totals.rows,
@@ -438,7 +437,7 @@ impl Session {
             last = offer.last.index,
             "a snapshot was installed"
         );
-        self.answer(Down::Installed { vote: response.vote }).await
+        self.answer(Down::Installed { vote: (&response.vote).into() }).await
     }
 
     /// Waits for slow disk work and sends progress messages to the sender in the meantime. Without
@@ -486,15 +485,7 @@ impl Session {
         let message =
             message.ok_or_else(|| TransportError::Unreachable("the sender has gone".to_owned()))?;
         self.groups.identity().check(&message)?;
-        let ends = |message: &Envelope| {
-            (
-                message.partition,
-                message.from_node,
-                message.from_replica,
-                message.to_replica,
-                message.kind,
-            )
-        };
+        let ends = |message: &Envelope| (message.from_node, message.address(), message.kind);
         if ends(&message) != ends(&self.template) {
             return Err(malformed(&"a stream carries one snapshot between two replicas only"));
         }

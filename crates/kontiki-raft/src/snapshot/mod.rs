@@ -31,10 +31,10 @@ pub(crate) mod room;
 pub(crate) mod wire;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use kontiki_types::{Error, ErrorKind, NodeId};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;
@@ -187,23 +187,8 @@ pub(crate) struct Shared {
     pub(crate) rate: Rate,
     pub(crate) sending: Arc<Semaphore>,
     pub(crate) receiving: Arc<Semaphore>,
-    pub(crate) counts: Counts,
-}
-
-#[derive(Default)]
-pub(crate) struct Counts {
-    pub(crate) sent: AtomicU64,
-    pub(crate) installed: AtomicU64,
-    pub(crate) failed: AtomicU64,
-    pub(crate) sent_bytes: AtomicU64,
-    pub(crate) received_bytes: AtomicU64,
-    pub(crate) sent_chunks: AtomicU64,
-    pub(crate) received_chunks: AtomicU64,
-}
-
-/// Adds to a counter.
-pub(crate) fn count(counter: &AtomicU64, by: u64) {
-    counter.fetch_add(by, Ordering::Relaxed);
+    /// The totals. The numbers of running transfers come from the semaphores.
+    pub(crate) counts: Mutex<SnapshotStats>,
 }
 
 impl Shared {
@@ -213,24 +198,17 @@ impl Shared {
         let receiving = places();
         let is_capped = options.bytes_per_second != SnapshotOptions::default().bytes_per_second;
         let rate = Rate::new(options.bytes_per_second, is_capped, log);
-        Arc::new(Self { rate, sending, receiving, counts: Counts::default(), options })
+        Arc::new(Self { rate, sending, receiving, counts: Mutex::default(), options })
     }
 
     pub(crate) fn stats(&self) -> SnapshotStats {
         let busy = |places: &Semaphore| {
             self.options.concurrent.saturating_sub(places.available_permits()) as u64
         };
-        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         SnapshotStats {
             sending: busy(&self.sending),
             receiving: busy(&self.receiving),
-            sent: read(&self.counts.sent),
-            installed: read(&self.counts.installed),
-            failed: read(&self.counts.failed),
-            sent_bytes: read(&self.counts.sent_bytes),
-            received_bytes: read(&self.counts.received_bytes),
-            sent_chunks: read(&self.counts.sent_chunks),
-            received_chunks: read(&self.counts.received_chunks),
+            ..*self.counts.lock()
         }
     }
 }

@@ -7,8 +7,10 @@ use kontiki_types::encoding;
 use serde::{Deserialize, Serialize};
 
 use crate::base::codec::{self, WireLogId, WireVote};
-use crate::base::transport::{Refusal, TransportError};
-use crate::base::type_config::{LogId, StoredMembership, Vote};
+use crate::base::transport::TransportError;
+
+/// What errors call these messages.
+pub(crate) const MESSAGE: &str = "a message about a snapshot";
 
 /// Identifies the transfer of one snapshot of a replica to a target. The sender chooses the id,
 /// which is only compared for equality.
@@ -26,14 +28,15 @@ pub(crate) struct TransferId {
 }
 
 /// A message from the sender.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Up {
     /// Offers a snapshot.
     Offer {
         id: TransferId,
-        vote: Vote,
-        last: LogId,
-        membership: StoredMembership,
+        vote: WireVote,
+        last: WireLogId,
+        /// As `codec::encode_stored_membership` encodes it.
+        membership: Bytes,
         header: Bytes,
         must_restart: bool,
     },
@@ -44,15 +47,15 @@ pub(crate) enum Up {
 }
 
 /// A message from the receiver.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Down {
     /// The sender should continue with chunk `next`, which begins at `from`.
     Accept { next: u64, from: Bytes },
     /// The snapshot is not needed, because its entries are already applied or in the receiver's
     /// log.
-    Have { vote: Vote },
+    Have { vote: WireVote },
     /// The sender is no longer the leader.
-    HigherVote { vote: Vote },
+    HigherVote { vote: WireVote },
     /// Too many transfers are already running. The sender should retry later.
     Busy,
     /// The snapshot is refused for the given reason.
@@ -62,7 +65,7 @@ pub(crate) enum Down {
     /// All chunks have arrived, and the installation is in progress.
     Installing,
     /// The snapshot is installed.
-    Installed { vote: Vote },
+    Installed { vote: WireVote },
 }
 
 /// The totals of a transfer.
@@ -105,127 +108,41 @@ pub(crate) fn chunk_crc(number: u64, from: &[u8], to: &[u8], rows: &[u8]) -> u32
     crc.finalize()
 }
 
-#[derive(Serialize, Deserialize)]
-enum WireUp {
-    Offer {
-        id: TransferId,
-        vote: WireVote,
-        last: WireLogId,
-        membership: Bytes,
-        header: Bytes,
-        must_restart: bool,
-    },
-    Chunk {
-        number: u64,
-        from: Bytes,
-        to: Bytes,
-        crc: u32,
-    },
-    Finish {
-        totals: Totals,
-    },
-}
-
-#[derive(Serialize, Deserialize)]
-enum WireDown {
-    Accept { next: u64, from: Bytes },
-    Have { vote: WireVote },
-    HigherVote { vote: WireVote },
-    Busy,
-    Refused { why: String },
-    Ack { number: u64 },
-    Installing,
-    Installed { vote: WireVote },
-}
-
 impl Up {
     pub(crate) fn encode(&self) -> Bytes {
-        let wire = match self.clone() {
-            Self::Offer { id, vote, last, membership, header, must_restart } => WireUp::Offer {
-                id,
-                vote: (&vote).into(),
-                last: (&last).into(),
-                membership: codec::encode_stored_membership(&membership),
-                header,
-                must_restart,
-            },
-            Self::Chunk { number, from, to, crc } => WireUp::Chunk { number, from, to, crc },
-            Self::Finish { totals } => WireUp::Finish { totals },
-        };
-        encoding::encode(&wire).into()
+        encoding::encode(self).into()
     }
 
     pub(crate) fn decode(payload: &[u8]) -> Result<Self, TransportError> {
-        let wire: WireUp = encoding::decode(payload).map_err(|error| unreadable(&error))?;
-        Ok(match wire {
-            WireUp::Offer { id, vote, last, membership, header, must_restart } => {
-                let membership = codec::decode_stored_membership(&membership)
-                    .map_err(|fault| unreadable(&fault))?;
-                Self::Offer {
-                    id,
-                    vote: vote.into(),
-                    last: last.into(),
-                    membership,
-                    header,
-                    must_restart,
-                }
-            }
-            WireUp::Chunk { number, from, to, crc } => Self::Chunk { number, from, to, crc },
-            WireUp::Finish { totals } => Self::Finish { totals },
-        })
+        codec::parse(MESSAGE, payload)
     }
 }
 
 impl Down {
     pub(crate) fn encode(&self) -> Bytes {
-        let wire = match self.clone() {
-            Self::Accept { next, from } => WireDown::Accept { next, from },
-            Self::Have { vote } => WireDown::Have { vote: (&vote).into() },
-            Self::HigherVote { vote } => WireDown::HigherVote { vote: (&vote).into() },
-            Self::Busy => WireDown::Busy,
-            Self::Refused { why } => WireDown::Refused { why },
-            Self::Ack { number } => WireDown::Ack { number },
-            Self::Installing => WireDown::Installing,
-            Self::Installed { vote } => WireDown::Installed { vote: (&vote).into() },
-        };
-        encoding::encode(&wire).into()
+        encoding::encode(self).into()
     }
 
     pub(crate) fn decode(payload: &[u8]) -> Result<Self, TransportError> {
-        let wire: WireDown = encoding::decode(payload).map_err(|error| unreadable(&error))?;
-        Ok(match wire {
-            WireDown::Accept { next, from } => Self::Accept { next, from },
-            WireDown::Have { vote } => Self::Have { vote: vote.into() },
-            WireDown::HigherVote { vote } => Self::HigherVote { vote: vote.into() },
-            WireDown::Busy => Self::Busy,
-            WireDown::Refused { why } => Self::Refused { why },
-            WireDown::Ack { number } => Self::Ack { number },
-            WireDown::Installing => Self::Installing,
-            WireDown::Installed { vote } => Self::Installed { vote: vote.into() },
-        })
+        codec::parse(MESSAGE, payload)
     }
-}
-
-fn unreadable(error: &dyn std::fmt::Display) -> TransportError {
-    TransportError::refused(
-        Refusal::Malformed,
-        format!("a message about a snapshot does not parse: {error}"),
-    )
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::type_config::LeaderId;
+    use crate::base::type_config::{LeaderId, LogId, StoredMembership, Vote};
 
     #[test]
     fn messages_round_trip_and_junk_is_refused() {
         let leader_id = LeaderId { term: 3, node_id: 2 };
-        let vote = Vote { leader_id, committed: true };
+        let vote = WireVote::from(&Vote { leader_id, committed: true });
         let last = LogId { leader_id, index: 9 };
         let id = TransferId { start: 1, term: 3, leader: 2, index: 9, view: 4 };
         let membership =
             StoredMembership::new(Some(last), crate::base::type_config::Membership::default());
+        let (last, membership) =
+            (WireLogId::from(&last), codec::encode_stored_membership(&membership));
         let totals = Totals::default().plus(3, 100, 7).plus(1, 10, 8);
         let ups = [
             Up::Offer { id, vote, last, membership, header: "header".into(), must_restart: true },

@@ -40,11 +40,13 @@ async fn answer_to(cluster: &Cluster, message: Envelope) -> Down {
 }
 
 fn changed(message: &Envelope, change: impl FnOnce(&mut Vote, &mut Header)) -> Envelope {
-    let Up::Offer { id, mut vote, last, membership, header, must_restart } = peek(message) else {
+    let Up::Offer { id, vote, last, membership, header, must_restart } = peek(message) else {
         panic!("an offer")
     };
     let mut header = Header::decode(&header).expect("readable");
+    let mut vote = Vote::from(vote);
     change(&mut vote, &mut header);
+    let vote = (&vote).into();
     let offer =
         Up::Offer { id, vote, last, membership, header: header.encode().into(), must_restart };
     Envelope { payload: offer.encode(), ..message.clone() }
@@ -97,7 +99,7 @@ async fn what_a_receiver_does_not_want_it_refuses_by_name() {
     let knows = async || {
         matches!(
             answer_to(&cluster, older.clone()).await,
-            Down::HigherVote { vote } if vote.leader_id.term > 0
+            Down::HigherVote { vote } if Vote::from(vote).leader_id.term > 0
         )
     };
     eventually("it knows of the newer leader", knows).await;
@@ -133,11 +135,13 @@ async fn a_snapshot_of_what_is_in_the_log_is_not_needed() {
     let Up::Offer { id, vote, membership, header, must_restart, .. } = peek(&offer) else {
         panic!("an offer")
     };
-    let last = LogId { leader_id: vote.leader_id, index: follower.status().last_next - 1 };
+    let last =
+        LogId { leader_id: Vote::from(vote).leader_id, index: follower.status().last_next - 1 };
     let mut header = Header::decode(&header).expect("readable");
     header.descriptor = Descriptor::clone(&follower.descriptor());
     header.applied_index = last.index;
     header.position = Some(codec::encode_log_id(&last));
+    let last = (&last).into();
 
     let asked =
         Up::Offer { id, vote, last, membership, header: header.encode().into(), must_restart };

@@ -28,13 +28,13 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Duration, Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
+use crate::base::codec;
 use crate::base::dormancy::Dormancy;
 use crate::base::identity::ReplicaIdentity;
 use crate::base::options::RaftOptions;
 use crate::base::transport::{Refusal, TransportError};
 use crate::base::type_config::Vote;
 use crate::node::groups::Groups;
-use crate::node::heartbeat::malformed;
 use crate::node::heartbeat_state::FollowerNode;
 use crate::node::heartbeat_wire::{
     HEARTBEAT, HEARTBEAT_REPEAT, HEARTBEAT_REPLY, Heartbeat, HeartbeatReply, IdleGroup, ListId,
@@ -183,7 +183,7 @@ impl Groups {
         // An envelope names two replicas of one group. This message covers many groups, and uses
         // the address of the first.
         let Some(IdleGroup { partition, leader, follower, .. }) = heartbeat.idle.first() else {
-            return Err(malformed(&"it names no group"));
+            return Err(codec::refused("a heartbeat", "it names no group"));
         };
         let from = ReplicaIdentity {
             identity: self.identity().clone(),
@@ -205,7 +205,7 @@ impl Groups {
             return Err(TransportError::refused(Refusal::Misdelivered, why));
         }
 
-        let reply = encoding::decode(&answer.payload).map_err(|error| malformed(&error))?;
+        let reply = codec::parse("a heartbeat", &answer.payload)?;
         let list = answer.attachments.first().and_then(|id| encoding::decode(id).ok());
         Ok((reply, list))
     }

@@ -11,9 +11,11 @@
 //! | `READ_INDEXES_REPLY` | for each address, in order: the read index, if the replica leads; the version of the access rules | |
 
 use bytes::Bytes;
-use kontiki_types::{encoding, limits};
+use kontiki_types::limits;
 
-use super::{WireAppend, WireAppendReply, WireLogId, WireVote, bytes, check_bodies, refused};
+use super::{
+    WireAppend, WireAppendReply, WireLogId, WireVote, bytes, check_bodies, parse, refused,
+};
 use crate::base::transport::{Address, Envelope, TransportError};
 use crate::base::type_config::{AppendReply, AppendRequest, LogId, Vote};
 
@@ -50,8 +52,7 @@ pub(crate) fn encode_appends(appends: &[Append]) -> (Bytes, Vec<Bytes>) {
 }
 
 pub(crate) fn decode_appends(envelope: &Envelope) -> Result<Vec<Append>, TransportError> {
-    let wire: Vec<(u64, Address, WireAppend)> =
-        encoding::decode(&envelope.payload).map_err(|error| refused("appends", error))?;
+    let wire: Vec<(u64, Address, WireAppend)> = parse("appends", &envelope.payload)?;
     check_bodies(wire.iter().map(|(.., append)| append.heads.len()).sum(), envelope)?;
     // Copy small bodies. In the log cache of a rarely written group, a shared slice would keep the
     // whole message in memory.
@@ -78,8 +79,7 @@ pub(crate) fn encode_answers(answers: &[NumberedReply]) -> Bytes {
 }
 
 pub(crate) fn decode_answers(payload: &[u8]) -> Result<Vec<NumberedReply>, TransportError> {
-    let wire: Vec<(u64, Result<WireAppendReply, String>)> =
-        encoding::decode(payload).map_err(|error| refused("append replies", error))?;
+    let wire: Vec<(u64, Result<WireAppendReply, String>)> = parse("append replies", payload)?;
     Ok(wire
         .into_iter()
         .map(|(number, answer)| {
@@ -93,7 +93,7 @@ pub(crate) fn encode_addresses(addresses: &[Address]) -> Bytes {
 }
 
 pub(crate) fn decode_addresses(payload: &[u8]) -> Result<Vec<Address>, TransportError> {
-    encoding::decode(payload).map_err(|error| refused("leadership check", error))
+    parse("leadership check", payload)
 }
 
 pub(crate) fn encode_votes(votes: impl Iterator<Item = Voted>) -> Bytes {
@@ -102,14 +102,8 @@ pub(crate) fn encode_votes(votes: impl Iterator<Item = Voted>) -> Bytes {
 
 /// Decodes a list of votes. Fails unless it has `asked` items, one for each replica in the request.
 pub(crate) fn decode_votes(payload: &[u8], asked: usize) -> Result<Vec<Voted>, TransportError> {
-    let wire: Vec<Option<Option<WireVote>>> =
-        encoding::decode(payload).map_err(|error| refused("votes", error))?;
-    if wire.len() != asked {
-        return Err(refused(
-            "votes",
-            format!("{asked} replicas were asked, {} have answered", wire.len()),
-        ));
-    }
+    let wire: Vec<Option<Option<WireVote>>> = parse("votes", payload)?;
+    check_count("votes", asked, wire.len())?;
     Ok(wire.into_iter().map(|held| held.map(|vote| vote.map(Vote::from))).collect())
 }
 
@@ -127,18 +121,22 @@ pub(crate) fn decode_indexes(
     asked: usize,
 ) -> Result<(Vec<Option<LeaderIndex>>, u64), TransportError> {
     type Wire = (WireVote, WireLogId, u64);
-    let (wire, rules_version): (Vec<Option<Wire>>, u64) =
-        encoding::decode(payload).map_err(|error| refused("read indexes", error))?;
-    if wire.len() != asked {
-        return Err(refused(
-            "read indexes",
-            format!("{asked} replicas were asked, {} have answered", wire.len()),
-        ));
-    }
+    let (wire, rules_version): (Vec<Option<Wire>>, u64) = parse("read indexes", payload)?;
+    check_count("read indexes", asked, wire.len())?;
     let index = |(vote, committed, next): Wire| LeaderIndex {
         vote: vote.into(),
         committed: committed.into(),
         next,
     };
     Ok((wire.into_iter().map(|wire| wire.map(index)).collect(), rules_version))
+}
+
+fn check_count(what: &str, asked: usize, answered: usize) -> Result<(), TransportError> {
+    if answered != asked {
+        return Err(refused(
+            what,
+            format!("{asked} replicas were asked, {answered} have answered"),
+        ));
+    }
+    Ok(())
 }
