@@ -82,23 +82,8 @@ pub(crate) enum RangeChange {
 pub(crate) struct StateMachine {
     /// `None` only while the state machine is lent to another thread.
     machine: Option<Box<Machine>>,
-    partition: PartitionId,
-    engine: Arc<dyn Engine>,
-    applier: Arc<Applier>,
-    exec: Arc<dyn Exec>,
-    log: GroupLog,
     applied: watch::Sender<u64>,
-    progress: Arc<ReplicaProgress>,
-    flush: Arc<FlushBarrier>,
-    outgoing: Arc<Outgoing>,
-    check_view: Arc<CheckView>,
-    /// Held while replicas of this node are created, replaced or removed.
-    replicas: Arc<tokio::sync::Mutex<()>>,
-    /// Identifies the current start (incarnation) of this node. It is part of each snapshot
-    /// transfer id.
-    start: u64,
-    effects: EffectSink,
-    range_changes: mpsc::UnboundedSender<RangeChange>,
+    parts: Parts,
     /// The log position of the last snapshot. `None` until openraft first builds or installs a
     /// snapshot, because until then openraft expects that no snapshot exists.
     snapshot_at: Option<Option<LogId>>,
@@ -107,9 +92,8 @@ pub(crate) struct StateMachine {
     replayed_to: Option<LogId>,
 }
 
-/// The arguments of `StateMachine::new`.
+/// What a state machine works with, besides its `Machine`.
 pub(crate) struct Parts {
-    pub(crate) machine: Machine,
     pub(crate) partition: PartitionId,
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) applier: Arc<Applier>,
@@ -119,7 +103,10 @@ pub(crate) struct Parts {
     pub(crate) flush: Arc<FlushBarrier>,
     pub(crate) outgoing: Arc<Outgoing>,
     pub(crate) check_view: Arc<CheckView>,
+    /// Held while replicas of this node are created, replaced or removed.
     pub(crate) replicas: Arc<tokio::sync::Mutex<()>>,
+    /// Identifies the current start (incarnation) of this node. It is part of each snapshot
+    /// transfer id.
     pub(crate) start: u64,
     pub(crate) effects: EffectSink,
     pub(crate) range_changes: mpsc::UnboundedSender<RangeChange>,
@@ -128,57 +115,22 @@ pub(crate) struct Parts {
 impl StateMachine {
     /// Returns the state machine and a watch of the *next* index to apply (the applied index + 1,
     /// or 0 before the first entry).
-    pub(crate) fn new(parts: Parts) -> (Self, watch::Receiver<u64>) {
-        let Parts {
-            mut machine,
-            partition,
-            engine,
-            applier,
-            exec,
-            log,
-            progress,
-            flush,
-            outgoing,
-            check_view,
-            replicas,
-            start,
-            effects,
-            range_changes,
-        } = parts;
-        machine.set_prefetcher(applier.prefetcher());
-        machine.limit_batches(applier.batch_bytes_max());
+    pub(crate) fn new(mut machine: Machine, parts: Parts) -> (Self, watch::Receiver<u64>) {
+        machine.set_prefetcher(parts.applier.prefetcher());
+        machine.limit_batches(parts.applier.batch_bytes_max());
 
-        let next = machine.position().map_or(0, |_| machine.applied_index() + 1);
-        let (applied, watched) = watch::channel(next);
+        let (applied, watched) = watch::channel(not_applied(&machine));
         let machine = Some(Box::new(machine));
-        let snapshot_at = None;
-        let replayed_to = log.committed();
-        let this = partition;
-        let machine = Self {
-            machine,
-            partition: this,
-            engine,
-            applier,
-            exec,
-            log,
-            applied,
-            progress,
-            flush,
-            outgoing,
-            check_view,
-            replicas,
-            start,
-            effects,
-            range_changes,
-            snapshot_at,
-            replayed_to,
-        };
-        (machine, watched)
+        let replayed_to = parts.log.committed();
+        (Self { machine, applied, parts, snapshot_at: None, replayed_to }, watched)
     }
 
     fn machine(&mut self) -> Result<&mut Machine, Fault> {
         let lost = || {
-            Fault::Invariant(format!("{} was lost while another thread used it", self.partition))
+            Fault::Invariant(format!(
+                "{} was lost while another thread used it",
+                self.parts.partition
+            ))
         };
         self.machine.as_deref_mut().ok_or_else(lost)
     }
@@ -186,7 +138,9 @@ impl StateMachine {
     /// Records a fault before it is returned to openraft, which then stops the replica.
     /// `Groups::reopen_stopped` needs the reason.
     fn noted<T>(&self, result: Result<T, Fault>) -> Result<T, io::Error> {
-        result.inspect_err(|fault| self.progress.set_stopped_by(fault)).map_err(io::Error::from)
+        result
+            .inspect_err(|fault| self.parts.progress.set_stopped_by(fault))
+            .map_err(io::Error::from)
     }
 
     /// Installs a snapshot that was received from a peer or taken in this process.
@@ -197,13 +151,13 @@ impl StateMachine {
     ) -> Result<(), Fault> {
         // All earlier log writes must be durable first. Otherwise a truncated, conflicting tail
         // could reappear after a crash and contradict the snapshot.
-        self.log.settle().await?;
+        self.parts.log.settle().await?;
         let import = match snapshot {
             SnapshotData::Staged(mut received) => received.import.take().map(|import| *import),
             SnapshotData::View(pin) => {
-                let engine = self.engine.clone();
+                let engine = self.parts.engine.clone();
                 Some(
-                    try_blocking(self.exec.as_ref(), "staging a snapshot", move || {
+                    try_blocking(self.parts.exec.as_ref(), "staging a snapshot", move || {
                         stage(&pin, engine.as_ref())
                     })
                     .await?,
@@ -213,7 +167,10 @@ impl StateMachine {
         };
 
         let import = import.ok_or_else(|| {
-            Fault::Invariant(format!("a snapshot of {} without content was given", self.partition))
+            Fault::Invariant(format!(
+                "a snapshot of {} without content was given",
+                self.parts.partition
+            ))
         })?;
         let effects = self.replace(import).await?;
         let (applied, membership) = applied_state(self.machine()?)?;
@@ -227,8 +184,8 @@ impl StateMachine {
 
         self.snapshot_at = Some(applied);
         if let Some(applied) = applied {
-            self.progress.set_applied(applied, Some(membership));
-            self.progress.set_durable(self.progress.applied());
+            self.parts.progress.set_applied(applied, Some(membership));
+            self.parts.progress.set_durable(self.parts.progress.applied());
         }
 
         self.publish_applied(applied.map_or(0, |id| id.index + 1));
@@ -239,7 +196,7 @@ impl StateMachine {
     /// Publishes the next index to apply. The apply backlog is reduced first, because publishing
     /// wakes flow control, which then reads the backlog.
     fn publish_applied(&self, next: u64) {
-        self.log.note_applied(next);
+        self.parts.log.note_applied(next);
         self.applied.send_replace(next);
     }
 
@@ -248,8 +205,8 @@ impl StateMachine {
             // The node drops the receiver when it stops.
             let _ = match &effect {
                 Effect::Born(child) => {
-                    let unopened = self.progress.unopened_child();
-                    self.range_changes.send(RangeChange::Split {
+                    let unopened = self.parts.progress.unopened_child();
+                    self.parts.range_changes.send(RangeChange::Split {
                         child: child.id,
                         at: Instant::now(),
                         is_logged,
@@ -257,20 +214,20 @@ impl StateMachine {
                     })
                 }
                 Effect::Absorbed(partition, replica) => {
-                    self.range_changes.send(RangeChange::Absorbed(*partition, *replica))
+                    self.parts.range_changes.send(RangeChange::Absorbed(*partition, *replica))
                 }
                 Effect::MapChanged
                 | Effect::DescriptorChanged(_)
                 | Effect::CheckBegun
                 | Effect::CheckEnded => Ok(()),
             };
-            (self.effects)(self.partition, effect);
+            (self.parts.effects)(self.parts.partition, effect);
         }
     }
 
     /// Atomically replaces the replica's state with an imported one, on a blocking thread.
     async fn replace(&mut self, import: Import) -> Result<Vec<Effect>, Fault> {
-        let one_at_a_time = self.replicas.clone().lock_owned().await;
+        let one_at_a_time = self.parts.replicas.clone().lock_owned().await;
         self.lend(move |machine| {
             let replaced = machine.install(import);
             drop(one_at_a_time);
@@ -286,7 +243,7 @@ impl StateMachine {
     ) -> Result<T, Fault> {
         let mut lent = self.take()?;
         let returned =
-            run_blocking(self.exec.as_ref(), move || (work(&mut lent.machine), lent)).await;
+            run_blocking(self.parts.exec.as_ref(), move || (work(&mut lent.machine), lent)).await;
         let (done, lent) = returned.ok_or_else(|| executor_gone("changing the state machine"))?;
         self.machine = Some(lent.machine);
         done
@@ -294,7 +251,10 @@ impl StateMachine {
 
     fn take(&mut self) -> Result<Lent, Fault> {
         let in_use = || {
-            Fault::Invariant(format!("the state machine of {} is in use already", self.partition))
+            Fault::Invariant(format!(
+                "the state machine of {} is in use already",
+                self.parts.partition
+            ))
         };
         Ok(Lent {
             machine: self.machine.take().ok_or_else(in_use)?,
@@ -305,7 +265,7 @@ impl StateMachine {
     fn lost(&self) -> Fault {
         Fault::Invariant(format!(
             "the task that applied entries of {} has ended; see the node's log",
-            self.partition
+            self.parts.partition
         ))
     }
 
@@ -313,7 +273,7 @@ impl StateMachine {
     /// Returns `None` if the state machine was lent to another thread and never came back.
     pub(crate) async fn survey(&mut self, survey: Survey) -> Option<Survey> {
         let lent = self.take().ok()?;
-        let (lent, survey) = self.applier.survey(lent, survey).await.ok()?;
+        let (lent, survey) = self.parts.applier.survey(lent, survey).await.ok()?;
         self.machine = Some(lent.machine);
         Some(survey)
     }
@@ -321,12 +281,12 @@ impl StateMachine {
     /// Applies entries together with those of the other groups.
     async fn apply_prepared(&mut self, prepared: Vec<Prepared>) -> Result<machine::Applied, Fault> {
         let lent = self.take()?;
-        let mut running = self.applier.apply(lent, prepared);
+        let mut running = self.parts.applier.apply(lent, prepared);
         let (lent, applied) = loop {
             match running.await.map_err(|_| self.lost())? {
                 (lent, Outcome::Applied(applied)) => break (lent, applied),
                 (lent, Outcome::Postponed(prepared)) => {
-                    running = self.applier.resume(lent, prepared)
+                    running = self.parts.applier.resume(lent, prepared)
                 }
             }
         };
@@ -335,7 +295,7 @@ impl StateMachine {
             Ok(applied) => return Ok(applied),
             Err(held) => held,
         };
-        let alone = self.replicas.clone().lock_owned().await;
+        let alone = self.parts.replicas.clone().lock_owned().await;
         self.lend(move |machine| {
             let _alone = alone;
             machine.finish(held)
@@ -359,12 +319,12 @@ impl StateMachine {
             // from starting. `Groups::start` stops the replica instead.
             return Ok(());
         }
-        let log = &self.log;
+        let log = &self.parts.log;
         if let Err(fault) =
             Box::pin(async { log.push_committed(last).await.and(log.settle().await) }).await
         {
             tracing::warn!(
-                partition = %self.partition,
+                partition = %self.parts.partition,
                 %fault,
                 "after a restart, the replica will stop only once it has a leader"
             );
@@ -376,8 +336,8 @@ impl StateMachine {
     /// very many keys.
     async fn apply_chunk(&mut self, mut chunk: Chunk) -> Result<(), Fault> {
         let Some((last, _)) = chunk.last() else { return Ok(()) };
-        self.log.wait_durable(last.log_id.index).await?;
-        if let Some(delay) = self.exec.before_apply(self.partition) {
+        self.parts.log.wait_durable(last.log_id.index).await?;
+        if let Some(delay) = self.parts.exec.before_apply(self.parts.partition) {
             delay.await;
         }
         while !chunk.is_empty() {
@@ -398,15 +358,15 @@ impl StateMachine {
     /// for that index.
     async fn follow_check(&mut self, effects: &[Effect]) -> Result<(), Fault> {
         if effects.contains(&Effect::CheckBegun) {
-            let engine = self.engine.clone();
+            let engine = self.parts.engine.clone();
             let begun = self.machine()?.applied_index();
-            self.check_view.keep(
+            self.parts.check_view.keep(
                 begun,
-                try_blocking(self.exec.as_ref(), "taking a view", move || Ok(engine.view()))
+                try_blocking(self.parts.exec.as_ref(), "taking a view", move || Ok(engine.view()))
                     .await?,
             );
         } else if effects.contains(&Effect::CheckEnded) {
-            self.check_view.release();
+            self.parts.check_view.release();
         }
         Ok(())
     }
@@ -418,10 +378,10 @@ impl StateMachine {
         let last_index = last.log_id.index;
         let membership = chunk.iter().rev().find_map(|(entry, _)| membership_of(entry));
         let has_split = outcome.effects.iter().any(|effect| matches!(effect, Effect::Born(_)));
-        let _unopened = has_split.then(|| self.progress.unopened_child());
-        self.progress.set_applied(last_id, membership);
+        let _unopened = has_split.then(|| self.parts.progress.unopened_child());
+        self.parts.progress.set_applied(last_id, membership);
         self.publish_applied(last_index + 1);
-        let logged = if has_split { self.log.push_committed(last_id).await } else { Ok(()) };
+        let logged = if has_split { self.parts.log.push_committed(last_id).await } else { Ok(()) };
         self.report_effects(outcome.effects, logged.is_ok());
         for ((_, responder), reply) in chunk.into_iter().zip(outcome.replies) {
             if let Some(responder) = responder {
@@ -434,12 +394,19 @@ impl StateMachine {
 
 /// Returns a state machine's applied log position and the membership in effect there.
 pub(crate) fn applied_state(machine: &Machine) -> Result<AppliedState, Fault> {
-    let position = machine
-        .position()
-        .map(|bytes| codec::decode_log_id(bytes, "the applied position"))
-        .transpose()?;
+    let position = applied_position(machine)?;
     let membership = machine.membership().map(codec::decode_stored_membership).transpose()?;
     Ok((position, membership.unwrap_or_default()))
+}
+
+/// Returns the id of the last entry that a machine has applied.
+pub(crate) fn applied_position(machine: &Machine) -> Result<Option<LogId>, Fault> {
+    machine.position().map(|bytes| codec::decode_log_id(bytes, "the applied position")).transpose()
+}
+
+/// Returns the index of the first entry that a machine has not applied.
+pub(crate) fn not_applied(machine: &Machine) -> u64 {
+    machine.position().map_or(0, |_| machine.applied_index() + 1)
 }
 
 /// The maximum number of entries per chunk.
@@ -477,8 +444,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        let last = self.snapshot_at.replace(self.progress.applied().0).flatten();
-        SnapshotBuilder { last, progress: self.progress.clone(), flush: self.flush.clone() }
+        let last = self.snapshot_at.replace(self.parts.progress.applied().0).flatten();
+        SnapshotBuilder {
+            last,
+            progress: self.parts.progress.clone(),
+            flush: self.parts.flush.clone(),
+        }
     }
 
     async fn install_snapshot(
@@ -497,7 +468,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
         // An interrupted snapshot transfer resumes with the engine snapshot that it started with.
         let epoch = self.machine()?.descriptor().epoch;
-        if let Some(pin) = self.outgoing.held(self.log.purged_index(), epoch) {
+        if let Some(pin) = self.parts.outgoing.held(self.parts.log.purged_index(), epoch) {
             let meta = SnapshotMeta {
                 last_log_id: Some(pin.last),
                 last_membership: pin.membership.clone(),
@@ -506,20 +477,20 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         }
 
         let (last_log_id, last_membership) = applied_state(self.machine()?)?;
-        let engine = self.engine.clone();
-        let partition = self.partition;
+        let engine = self.parts.engine.clone();
+        let partition = self.parts.partition;
         let export = move || Machine::export(engine.view(), partition);
-        let export = try_blocking(self.exec.as_ref(), "reading a snapshot", export).await;
+        let export = try_blocking(self.parts.exec.as_ref(), "reading a snapshot", export).await;
         let export = self.noted(export)?;
         let (Some(last), Some(export)) = (last_log_id, export) else { return Ok(None) };
 
         let LogId { leader_id, index } = last;
         let id = TransferId {
-            start: self.start,
+            start: self.parts.start,
             term: leader_id.term,
             leader: leader_id.node_id,
             index,
-            view: self.outgoing.number(),
+            view: self.parts.outgoing.number(),
         };
         let pin = Pin::new(id, export, last, last_membership.clone());
         Ok(Some(Snapshot {

@@ -38,6 +38,7 @@ use openraft::EntryPayload;
 
 pub use self::salvage::Salvaged;
 use crate::adapter::applier::Prepared;
+use crate::adapter::state_machine::{applied_position, not_applied};
 use crate::base::codec;
 use crate::base::type_config::{Entry, LogId, Membership};
 use crate::node::groups::open_log;
@@ -133,11 +134,7 @@ impl Offline {
     /// Returns the replica of a partition that the engine contains.
     pub fn found(&self, partition: PartitionId) -> Result<FoundReplica, Fault> {
         let machine = self.machine(partition)?;
-        let applied = machine
-            .position()
-            .map(|bytes| codec::decode_log_id(bytes, "the applied position"))
-            .transpose()?;
-        let applied = applied.map(LogEnd::at).unwrap_or_default();
+        let applied = applied_position(&machine)?.map(LogEnd::at).unwrap_or_default();
         let log = self.recovered.groups.get(&partition);
         let committed = self.committed(partition)?;
         let last = log
@@ -384,11 +381,7 @@ impl Offline {
 
     /// Returns the last entry that a partition's replica has applied.
     fn applied(&self, partition: PartitionId) -> Result<Option<LogId>, Fault> {
-        let machine = self.machine(partition)?;
-        machine
-            .position()
-            .map(|bytes| codec::decode_log_id(bytes, "the applied position"))
-            .transpose()
+        applied_position(&self.machine(partition)?)
     }
 
     /// Passes the log's entries within `wanted` to `take`, in chunks.
@@ -416,11 +409,6 @@ impl Offline {
         }
         Ok(())
     }
-}
-
-/// Returns the index of the first entry that a replica has not applied.
-fn not_applied(machine: &Machine) -> u64 {
-    machine.position().map_or(0, |_| machine.applied_index() + 1)
 }
 
 /// Checks that `node` is the only one among the `members` of a partition.

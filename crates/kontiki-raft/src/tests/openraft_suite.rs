@@ -47,7 +47,6 @@ fn open(dir: &TempDir) -> (GroupLog, StateMachine) {
         range_changes: tokio::sync::mpsc::unbounded_channel().0,
         progress: ReplicaProgress::new(applied_state(&machine).expect("readable")),
         flush: Arc::new(FlushBarrier::new(engine.clone(), exec.clone())),
-        machine,
         partition: GROUP,
         engine,
         applier: Arc::new(Applier::new(crate::log::disk_watch::DiskWatch::new(Arc::new(Threads)))),
@@ -58,7 +57,7 @@ fn open(dir: &TempDir) -> (GroupLog, StateMachine) {
         start: 1,
         effects: Arc::new(|_, _| {}),
     };
-    (group_log, StateMachine::new(parts).0)
+    (group_log, StateMachine::new(machine, parts).0)
 }
 
 impl StoreBuilder<TypeConfig, GroupLog, StateMachine, TempDir> for Builder {

@@ -256,8 +256,7 @@ impl Groups {
         let outgoing = Arc::new(Outgoing::default());
         let check_view = CheckView::new(self.config.exec.clone());
         let weak_check_view = Arc::downgrade(&check_view);
-        let (state_machine, applied) = StateMachine::new(state_machine::Parts {
-            machine,
+        let parts = state_machine::Parts {
             partition,
             engine: self.config.engine.clone(),
             applier: self.applier.clone(),
@@ -271,7 +270,8 @@ impl Groups {
             start: self.identity.incarnation.nonce.wrapping_add(self.identity.incarnation.starts),
             effects: self.config.effects.clone(),
             range_changes: self.children.range_change_sender.clone(),
-        });
+        };
+        let (state_machine, applied) = StateMachine::new(machine, parts);
 
         let from = ReplicaIdentity { identity: self.identity.clone(), partition, replica };
         let snapshots = SnapshotSending {
