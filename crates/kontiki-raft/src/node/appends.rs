@@ -86,9 +86,9 @@ impl Groups {
         let (answers, answered) = mpsc::channel(limits::LINK_APPENDS_MAX);
         let (end, ended) = oneshot::channel();
         let groups = self.clone();
-        let identity = self.identity().clone();
+        let identity = self.identity.clone();
         let to = head.from_node;
-        self.worker().spawn(async move { groups.feed(&head, messages, answers, end).await });
+        self.worker.spawn(async move { groups.feed(&head, messages, answers, end).await });
         let payloads = stream::unfold(answered, |mut answered| async move {
             let mut answers = vec![worker::recv_after_iteration(&mut answered).await?];
             answers.extend((1..limits::LINK_ANSWERS_MAX).map_while(|_| answered.try_recv().ok()));
@@ -145,7 +145,7 @@ impl Groups {
             biased;
             fed = feeding => fed,
             () = answers.closed() => Ok(()),
-            () = self.stopping().cancelled() => Ok(()),
+            () = self.stopping.cancelled() => Ok(()),
         };
         let _ = fed.map_err(|refusal| end.send(refusal));
     }
@@ -229,9 +229,9 @@ impl Groups {
     /// Applies backpressure: delays the reply to an accepted append while the apply backlog is too
     /// long, at most until the entries before `committed_next` are applied.
     async fn pace(&self, group: &Group, committed_next: u64, reply: &AppendReply) {
-        let bytes_max = self.config().retention.backlog_bytes_max();
+        let bytes_max = self.config.retention.backlog_bytes_max();
         let is_behind = || {
-            self.log_queue().backlog().bytes() > bytes_max
+            self.queue.backlog().bytes() > bytes_max
                 && group.log().backlog_bytes() > bytes_max / SMALL_SHARE
         };
         if is_behind() && reply.is_ok() && group.partition() != PartitionId::SYSTEM {
@@ -250,7 +250,7 @@ impl Groups {
         head: &Envelope,
         kind: u32,
     ) -> Result<(), TransportError> {
-        self.identity().check(message)?;
+        self.identity.check(message)?;
         if (message.from_node, message.address(), message.kind)
             != (head.from_node, head.address(), kind)
         {

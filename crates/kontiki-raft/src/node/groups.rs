@@ -123,10 +123,10 @@ pub struct LogStats {
 
 /// The groups of one node.
 pub struct Groups {
-    config: GroupsConfig,
-    identity: Identity,
+    pub(crate) config: GroupsConfig,
+    pub(crate) identity: Identity,
     raft_config: Arc<Config>,
-    worker: Worker,
+    pub(crate) worker: Worker,
     loops: Loops,
     dormancy: Dormancy,
     failures: Failures,
@@ -137,26 +137,28 @@ pub struct Groups {
     /// Watches the version of the access rules that this node enforces.
     rules_version: OnceLock<tokio::sync::watch::Receiver<u64>>,
     applier: Arc<Applier>,
-    queue: LogQueue,
+    pub(crate) queue: LogQueue,
     reader: LogReader,
     /// The state recovered from the log for each group that is not open yet.
     recovered: Mutex<BTreeMap<PartitionId, RecoveredGroup>>,
     open: RwLock<BTreeMap<PartitionId, Group>>,
     flush: Arc<FlushBarrier>,
-    snapshots: Arc<snapshot::Shared>,
+    pub(crate) snapshots: Arc<snapshot::Shared>,
     /// Held while replicas are created, replaced or removed in the engine.
     replicas: Arc<tokio::sync::Mutex<()>>,
     trims: AtomicU64,
     reclaims: AtomicU64,
     is_disk_full: AtomicBool,
-    stopping: CancellationToken,
+    /// Cancelled when the groups shut down.
+    pub(crate) stopping: CancellationToken,
     broken: Mutex<BTreeMap<PartitionId, Fault>>,
-    heartbeats: Heartbeats,
-    laggards: Mutex<Laggards>,
+    /// The state of the heartbeats of quiescent groups.
+    pub(crate) heartbeats: Heartbeats,
+    pub(crate) laggards: Mutex<Laggards>,
     log_room: Mutex<LogRoom>,
     creating: Creating,
     children: Children,
-    disk: Arc<DiskWatch>,
+    pub(crate) disk: Arc<DiskWatch>,
     /// A cached copy of the engine's statistics, because fetching them may block.
     engine_stats: Mutex<EngineStats>,
     /// When the last attempt to reopen stopped replicas finished.
@@ -352,35 +354,15 @@ impl Groups {
         self.config.store
     }
 
-    /// The configuration that the groups were opened with.
-    pub(crate) fn config(&self) -> &GroupsConfig {
-        &self.config
-    }
-
     /// Returns the cluster level: the version that all nodes support, which determines the features
     /// that may be used.
     pub fn level(&self) -> &ClusterLevel {
         &self.identity.level
     }
 
-    /// This node's identity, for its messages.
-    pub(crate) fn identity(&self) -> &Identity {
-        &self.identity
-    }
-
     /// Makes all applied state durable, so that a restart has nothing to replay.
     pub async fn flush(&self) -> Result<(), Fault> {
         self.flush.flush().await
-    }
-
-    /// The state of the heartbeats of quiescent groups.
-    pub(crate) fn heartbeats(&self) -> &Heartbeats {
-        &self.heartbeats
-    }
-
-    /// The state of log retention for lagging replicas.
-    pub(crate) fn laggards(&self) -> &Mutex<Laggards> {
-        &self.laggards
     }
 
     /// Counts one log trim.
@@ -448,11 +430,6 @@ impl Groups {
         self.snapshots.rate.cap();
     }
 
-    /// The state that all snapshot transfers of this node share.
-    pub(crate) fn snapshots(&self) -> &snapshot::Shared {
-        &self.snapshots
-    }
-
     /// Returns the number of bytes that the engine has yet to compact.
     pub fn compaction_debt_bytes(&self) -> u64 {
         self.engine_stats().compaction_debt_bytes
@@ -476,15 +453,11 @@ impl Groups {
     /// Returns whether a disk call on the given node has lasted half a second or more. For a peer,
     /// the answer is based on its last report.
     pub fn is_disk_stalled(&self, node: NodeId) -> bool {
-        if node == self.config().node {
+        if node == self.config.node {
             self.disk.stalled_us() > 0
         } else {
             self.disk.is_stalled(node)
         }
-    }
-
-    pub(crate) fn disk_watch(&self) -> &Arc<DiskWatch> {
-        &self.disk
     }
 
     /// Runs an engine read for a client request on a blocking thread. Returns `Unavailable` if the
@@ -535,24 +508,9 @@ impl Groups {
         &self.failures
     }
 
-    /// The worker that runs the tasks of all groups.
-    pub(crate) fn worker(&self) -> &Worker {
-        &self.worker
-    }
-
     /// The executor for blocking work.
     pub(crate) fn exec(&self) -> &dyn Exec {
         self.config.exec.as_ref()
-    }
-
-    /// The token that is cancelled when the groups shut down.
-    pub(crate) fn stopping(&self) -> &CancellationToken {
-        &self.stopping
-    }
-
-    /// The write queue of the log that all groups share.
-    pub(crate) fn log_queue(&self) -> &LogQueue {
-        &self.queue
     }
 
     /// The reader of the log that all groups share.
@@ -612,16 +570,11 @@ impl Groups {
         self.queue.disk().histogram()
     }
 
-    /// Records the fsync latency of the slowest other node, in us. If it is high, this node's disk
-    /// is probed more often too.
-    pub fn note_other_disks(&self, slowest_us: u64) {
-        self.queue.disk().note_others(slowest_us);
-    }
-
-    /// Like [`Groups::note_other_disks`], with one latency per other node, or 0 for a node that did
-    /// not respond. No leadership is transferred to a node whose disk is stalled.
+    /// Records the fsync latency of each other node in us, or 0 for a node that did not respond. If
+    /// one is high, this node's disk is probed more often too. No leadership is transferred to a
+    /// node whose disk is stalled.
     pub fn note_peer_disks(&self, fsyncs_us: &[(NodeId, u64)]) {
-        self.note_other_disks(fsyncs_us.iter().map(|(_, us)| *us).max().unwrap_or(0));
+        self.queue.disk().note_others(fsyncs_us.iter().map(|(_, us)| *us).max().unwrap_or(0));
         self.disk.note_peers(fsyncs_us);
         let absent = fsyncs_us
             .iter()

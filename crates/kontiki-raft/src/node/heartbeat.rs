@@ -17,10 +17,10 @@ use crate::replica::group::Group;
 impl Groups {
     /// Replies to a heartbeat, and quiesces the replicas that are up to date with their leaders.
     pub(crate) fn answer_heartbeat(&self, message: &Envelope) -> Result<Envelope, TransportError> {
-        self.identity().check(message)?;
+        self.identity.check(message)?;
         let heartbeat = self.read_heartbeat(message)?;
 
-        let answered_at = self.heartbeats().answered_at(message.from_node, heartbeat.after);
+        let answered_at = self.heartbeats.answered_at(message.from_node, heartbeat.after);
         let quiesces = |idle: &IdleGroup| {
             self.get(idle.partition)
                 .is_some_and(|group| try_quiesce(&group, message.from_node, idle, answered_at))
@@ -33,11 +33,10 @@ impl Groups {
             .map(|(_, at)| at)
             .collect();
 
-        let number = self
-            .heartbeats()
-            .next_answer(message.from_node, self.identity().incarnation.starts << 32);
-        let new_id = ListId { nonce: self.identity().incarnation.nonce, number };
-        let id = self.heartbeats().keep_list(message.from_node, new_id, heartbeat.idle);
+        let number =
+            self.heartbeats.next_answer(message.from_node, self.identity.incarnation.starts << 32);
+        let new_id = ListId { nonce: self.identity.incarnation.nonce, number };
+        let id = self.heartbeats.keep_list(message.from_node, new_id, heartbeat.idle);
         let mut reply = self.answer(
             message,
             HEARTBEAT_REPLY,
@@ -55,7 +54,7 @@ impl Groups {
 
         let Repeat { after, list, confirmed_us } = codec::parse("a heartbeat", &message.payload)?;
         let kept = self
-            .heartbeats()
+            .heartbeats
             .kept_list(message.from_node, list)
             .ok_or_else(|| codec::refused("a heartbeat", "its list is not known here"))?;
         let idle = kept.iter().map(|idle| IdleGroup { confirmed_us, ..idle.clone() }).collect();

@@ -30,7 +30,7 @@ impl Groups {
     /// Handles a message that is addressed to one replica.
     async fn answer_for_replica(&self, message: &Envelope) -> Result<Envelope, TransportError> {
         if let kind::VOTE | kind::PRE_VOTE = message.kind {
-            self.identity().check(message)?;
+            self.identity.check(message)?;
             self.await_child(message.partition).await;
         }
         let group = self.addressee(message).await?;
@@ -41,7 +41,7 @@ impl Groups {
                 let (request, is_transfer) = codec::decode_vote_request(&message.payload)?;
                 let reply = match group
                     .elections()
-                    .refuses_to_elect(&self.config().options)
+                    .refuses_to_elect(&self.config.options)
                     .filter(|_| !is_transfer)
                 {
                     Some(refusal) => refusal,
@@ -55,7 +55,7 @@ impl Groups {
             }
             kind::PRE_VOTE => {
                 let (request, _) = codec::decode_vote_request(&message.payload)?;
-                let reply = match group.elections().refuses_to_elect(&self.config().options) {
+                let reply = match group.elections().refuses_to_elect(&self.config.options) {
                     Some(refusal) => refusal,
                     None => {
                         group.raft().pre_vote(request).await.map_err(|error| stopped(&error))?
@@ -88,7 +88,7 @@ impl Groups {
     /// Answers a ReadIndex leadership check with the replicas' stored votes, without waking a Raft
     /// core.
     fn answer_votes(&self, message: &Envelope) -> Result<Envelope, TransportError> {
-        self.identity().check(message)?;
+        self.identity.check(message)?;
         let vote = |address| {
             self.replica_at(message.from_node, address).ok().map(|group| group.log().vote())
         };
@@ -101,7 +101,7 @@ impl Groups {
     /// Replies with the read indexes that another node has requested for its followers, without
     /// waking a Raft core.
     async fn answer_read_indexes(&self, message: &Envelope) -> Result<Envelope, TransportError> {
-        self.identity().check(message)?;
+        self.identity.check(message)?;
         let indexes = batched::decode_addresses(&message.payload)?.into_iter().map(|address| {
             let group = self.replica_at(message.from_node, address).ok();
             let group = group.filter(|group| !group.may_hold_expired_keys());
@@ -118,7 +118,7 @@ impl Groups {
     /// Returns the replica that a message is addressed to. If there is none, looks up in the engine
     /// whether it was removed.
     pub(crate) async fn addressee(&self, message: &Envelope) -> Result<Group, TransportError> {
-        self.identity().check(message)?;
+        self.identity.check(message)?;
         let partition = message.partition;
         let refusal = match self.replica_at(message.from_node, message.address()) {
             Ok(group) => return Ok(group),
@@ -139,7 +139,7 @@ impl Groups {
             return Err(TransportError::refused(Refusal::RemovedReplica, why));
         }
         if Some(message.to_replica) > held {
-            self.identity().members.suspect(Suspicion::UnknownReplica { partition });
+            self.identity.members.suspect(Suspicion::UnknownReplica { partition });
         }
         Err(refusal)
     }
@@ -183,7 +183,7 @@ impl Groups {
     }
 
     pub(crate) fn answer(&self, to: &Envelope, kind: u32, payload: Bytes) -> Envelope {
-        self.identity().envelope(to.from_node, to.address().reversed(), kind, payload, Vec::new())
+        self.identity.envelope(to.from_node, to.address().reversed(), kind, payload, Vec::new())
     }
 }
 

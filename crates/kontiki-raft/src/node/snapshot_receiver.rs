@@ -42,7 +42,7 @@ impl Groups {
         let (out, answers) = mpsc::channel(2 * WINDOW_CHUNKS);
         let groups = self.clone();
         tokio::spawn(async move {
-            let stopped = groups.stopping().clone();
+            let stopped = groups.stopping.clone();
             let serving = serve(groups, messages, out.clone());
             let served = tokio::select! {
                 served = serving => served,
@@ -85,7 +85,7 @@ async fn serve(
     mut messages: BoxStream<'static, Envelope>,
     out: mpsc::Sender<Result<Envelope, TransportError>>,
 ) -> Result<(), TransportError> {
-    let progress_timeout = groups.snapshots().options.progress_timeout();
+    let progress_timeout = groups.snapshots.options.progress_timeout();
     let first = timeout(progress_timeout, messages.next()).await.ok().flatten();
     let first =
         first.ok_or_else(|| TransportError::Unreachable("no snapshot was offered".to_owned()))?;
@@ -111,7 +111,7 @@ async fn serve(
         return session.answer(answer).await;
     }
 
-    let Ok(_place) = groups.snapshots().receiving.clone().try_acquire_owned() else {
+    let Ok(_place) = groups.snapshots.receiving.clone().try_acquire_owned() else {
         return session.answer(Down::Busy).await;
     };
 
@@ -124,7 +124,7 @@ async fn serve(
     match received {
         Ok(()) => Ok(()),
         Err(error) => {
-            groups.snapshots().counts.lock().failed += 1;
+            groups.snapshots.counts.lock().failed += 1;
             if let Some(staged) = place.as_mut() {
                 staged.used = Instant::now();
             }
@@ -314,8 +314,8 @@ impl Session {
     }
 
     fn room(&self) -> Room {
-        let reserve_bytes = self.groups.snapshots().options.disk_reserve_bytes;
-        Room { disk: self.groups.config().disk.clone(), reserve_bytes }
+        let reserve_bytes = self.groups.snapshots.options.disk_reserve_bytes;
+        Room { disk: self.groups.config.disk.clone(), reserve_bytes }
     }
 
     /// Adds a chunk to the partly received snapshot if it is the next one. A duplicate of the
@@ -358,7 +358,7 @@ impl Session {
                 staged.last_crc = Some(crc);
                 staged.used = Instant::now();
                 *place = Some(staged);
-                let mut counts = self.groups.snapshots().counts.lock();
+                let mut counts = self.groups.snapshots.counts.lock();
                 counts.received_chunks += 1;
                 counts.received_bytes += bytes;
                 Ok(Down::Ack { number })
@@ -429,7 +429,7 @@ impl Session {
         let installed = self.meanwhile(installing).await?;
         let response = installed.map_err(|fatal| super::inbound::stopped(&fatal))?;
 
-        self.groups.snapshots().counts.lock().installed += 1;
+        self.groups.snapshots.counts.lock().installed += 1;
         tracing::info!(
             %partition,
             rows = totals.rows,
@@ -466,8 +466,8 @@ impl Session {
     }
 
     async fn next(&mut self) -> Result<Envelope, TransportError> {
-        let progress_timeout = self.groups.snapshots().options.progress_timeout();
-        let transport = self.groups.config().transport.as_ref();
+        let progress_timeout = self.groups.snapshots.options.progress_timeout();
+        let transport = self.groups.config.transport.as_ref();
         let sender = self.template.from_node;
         let message = tokio::select! {
             message = while_progressing(
@@ -484,7 +484,7 @@ impl Session {
             .map_err(|_| TransportError::Timeout("nothing more of the snapshot came".to_owned()))?;
         let message =
             message.ok_or_else(|| TransportError::Unreachable("the sender has gone".to_owned()))?;
-        self.groups.identity().check(&message)?;
+        self.groups.identity.check(&message)?;
         let ends = |message: &Envelope| (message.from_node, message.address(), message.kind);
         if ends(&message) != ends(&self.template) {
             return Err(malformed(&"a stream carries one snapshot between two replicas only"));
@@ -496,7 +496,7 @@ impl Session {
     /// transfer slot indefinitely.
     async fn answer(&mut self, answer: Down) -> Result<(), TransportError> {
         let envelope = self.groups.answer(&self.template, kind::SNAPSHOT_REPLY, answer.encode());
-        let progress_timeout = self.groups.snapshots().options.progress_timeout();
+        let progress_timeout = self.groups.snapshots.options.progress_timeout();
         match timeout(progress_timeout, self.out.send(Ok(envelope))).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(TransportError::Unreachable("the sender has gone".to_owned())),

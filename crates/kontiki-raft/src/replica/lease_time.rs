@@ -34,16 +34,6 @@ impl LeaseTime {
         self.clock.tick(|| self.input()).map(|timestamp| timestamp.ms)
     }
 
-    /// Returns how long a leader's clock has been paused since the last call.
-    pub(super) fn take_paused(&self) -> Duration {
-        self.clock.take_paused()
-    }
-
-    /// Records that a message from the leader has arrived.
-    pub(super) fn note_heard(&self) {
-        self.clock.note_heard();
-    }
-
     /// Returns the current timestamp of the lease clock. A new leader has none until it has applied
     /// the timestamps that previous leaders logged.
     pub(super) async fn timestamp(&self) -> Result<LeaseTimestamp, CallError> {

@@ -63,7 +63,7 @@ impl Absence {
         write(&self.leader, "new", 5 * KEPT).await;
         for at in [self.cluster.place_of(&self.leader), self.stays] {
             eventually("it keeps its log", async || {
-                self.cluster.groups(at).laggards().lock().raised_bytes.is_some()
+                self.cluster.groups(at).laggards.lock().raised_bytes.is_some()
             })
             .await;
             assert!(
@@ -219,7 +219,7 @@ async fn segments_that_wait_to_be_recycled_do_not_abandon_a_transfer() {
         cluster.groups(0).log_reader().needed_bytes() <= 1 << 20
     })
     .await;
-    cluster.groups(0).laggards().lock().away_max = None;
+    cluster.groups(0).laggards.lock().away_max = None;
     let second = begin_transfer(&mut cluster, &leader, 3).await;
     assert_transfer_survives_writes(&cluster, &leader, second).await;
     assert!(
@@ -233,7 +233,7 @@ async fn a_transfer_keeps_the_log_that_follows_it() {
     let (cluster, leader, replica) = slow_transfer(true).await;
     outgrow_log(&leader).await;
     eventually("it keeps its log", async || {
-        cluster.groups(0).laggards().lock().raised_bytes.is_some()
+        cluster.groups(0).laggards.lock().raised_bytes.is_some()
     })
     .await;
     let failed = cluster.groups(0).snapshot_stats().failed;
@@ -261,11 +261,7 @@ async fn the_entries_that_a_transfer_keeps_are_not_relocated() {
             head: Bytes::new(),
             body: vec![0; 500 * VALUE_BYTES].into(),
         };
-        groups
-            .log_queue()
-            .push_and_wait(vec![entry, Record::Forget { group }])
-            .await
-            .expect("writes");
+        groups.queue.push_and_wait(vec![entry, Record::Forget { group }]).await.expect("writes");
     }
 
     eventually("the log is within its limit", async || {

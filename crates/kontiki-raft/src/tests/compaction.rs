@@ -249,7 +249,7 @@ async fn groups_that_cannot_be_trimmed_keep_their_entries_but_not_the_old_segmen
     eventually("it stops", async || group.fault().is_some()).await;
     let entry =
         Record::Entry { group: unopened, index: 7, head: "head".into(), body: "body".into() };
-    groups.log_queue().push_and_wait(vec![entry]).await.expect("writes");
+    groups.queue.push_and_wait(vec![entry]).await.expect("writes");
     let before = entries(&groups);
     assert!(before.iter().all(|entries| !entries.is_empty()));
 

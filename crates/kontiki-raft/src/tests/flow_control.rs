@@ -67,7 +67,7 @@ async fn a_majority_that_does_not_apply_holds_writes_back_without_an_election() 
     let term = leader.status().term;
     stall_apply(&cluster, &followers, true);
     let importing = import(&leader);
-    let backlog = |at: &usize| cluster.groups(*at).log_queue().backlog().bytes();
+    let backlog = |at: &usize| cluster.groups(*at).queue.backlog().bytes();
     eventually("the backlogs are full", async || {
         followers.iter().all(|at| backlog(at) > BACKLOG_BYTES_MAX)
     })

@@ -37,12 +37,12 @@ impl Groups {
     /// Lets the log grow beyond its retention limits while that lets a replica catch up without a
     /// snapshot. For a replica that makes no progress, the log is kept for at most `away_max`.
     pub fn keep_log_for_catch_up(&self, away_max: Duration) {
-        self.laggards().lock().away_max = Some(away_max);
+        self.laggards.lock().away_max = Some(away_max);
     }
 
     /// Returns the size above which the log currently counts as too large.
     pub(crate) fn log_bytes_max(&self) -> u64 {
-        self.laggards().lock().raised_bytes.unwrap_or(self.config().retention.node_bytes)
+        self.laggards.lock().raised_bytes.unwrap_or(self.config.retention.node_bytes)
     }
 }
 
@@ -98,12 +98,12 @@ impl CatchUp {
         retention: &LogRetention,
         trims: &[Trim],
     ) -> Option<Holds> {
-        let away_max = groups.laggards().lock().away_max?;
+        let away_max = groups.laggards.lock().away_max?;
         let needs = self.needs(groups, trims, away_max);
         if needs.is_empty() || groups.log_stats().entries > limits::CATCH_UP_LOG_ENTRIES_MAX {
             return None;
         }
-        let disk = groups.config().disk.clone();
+        let disk = groups.config.disk.clone();
         let engine = groups.engine().clone();
         self.snapshot_bytes.retain(|_, (_, at)| at.elapsed() < ESTIMATE_LASTS);
         let unknown = needs.iter().filter(|need| {
@@ -130,7 +130,7 @@ impl CatchUp {
             estimates.into_iter().map(|(partition, bytes)| (partition, (bytes, Instant::now()))),
         );
 
-        let config = groups.config();
+        let config = &groups.config;
         let log = groups.log_reader();
         let size = log.size_bytes();
         let budget = free.map_or(retention.node_bytes, |free| {
@@ -160,7 +160,7 @@ impl CatchUp {
     /// Returns the log entries needed by each snapshot transfer or replica that can catch up from
     /// the log now, but could not after `trims`.
     fn needs(&mut self, groups: &Groups, trims: &[Trim], away_max: Duration) -> Vec<Need> {
-        let absent = groups.laggards().lock().absent.clone();
+        let absent = groups.laggards.lock().absent.clone();
         let now = Instant::now();
         let before = std::mem::take(&mut self.lagging);
         let mut needs = Vec::new();

@@ -126,7 +126,7 @@ async fn tick(
     let mut floors = BTreeMap::new();
     let mut trims = plan(groups, &logs, &retention, &floors);
     let holds = catch_up.holds(groups, &retention, &trims).await;
-    groups.laggards().lock().raised_bytes = holds.as_ref().map(|holds| holds.node_bytes);
+    groups.laggards.lock().raised_bytes = holds.as_ref().map(|holds| holds.node_bytes);
 
     if let Some(holds) = holds {
         // Plan again with the raised size limit, so that the segments kept for one group do not
@@ -144,7 +144,7 @@ async fn tick(
     drop(logs);
     ages.keep_only(groups);
 
-    let resume_within = groups.snapshots().options.resume_within();
+    let resume_within = groups.snapshots.options.resume_within();
     for group in groups.all() {
         group.outgoing().sweep(resume_within);
         group
@@ -200,7 +200,7 @@ pub(super) async fn trim_all(groups: &Groups) -> Result<(), CallError> {
         Some(Kept { group, footprint, old: footprint.first + footprint.entries })
     };
     let logs: Vec<Kept> = groups.all().into_iter().filter_map(look).collect();
-    let trims = plan(groups, &logs, &groups.config().retention, &BTreeMap::new());
+    let trims = plan(groups, &logs, &groups.config.retention, &BTreeMap::new());
     let ends: Vec<_> = trims.iter().map(|trim| (trim.group.clone(), trim.upto)).collect();
 
     for trimmed in trim(groups, trims).await {
@@ -210,7 +210,7 @@ pub(super) async fn trim_all(groups: &Groups) -> Result<(), CallError> {
     for (group, upto) in ends {
         group.trimmer().until_forgotten(upto).await?;
     }
-    Ok(groups.log_queue().shrink().await?)
+    Ok(groups.queue.shrink().await?)
 }
 
 /// Returns the oldest segment that the groups which are trimmed for their own size still need, if
@@ -238,7 +238,7 @@ fn oldest_of_busy(
 /// them, because that replica would otherwise need a snapshot of a partition that has hardly
 /// changed.
 fn give_up_before(groups: &Groups, logs: &mut [Kept], segment: u64) {
-    let absent = groups.laggards().lock().absent.clone();
+    let absent = groups.laggards.lock().absent.clone();
     for Kept { group, old, .. } in logs {
         if group.descriptor().replicas.iter().all(|replica| !absent.contains(&replica.node)) {
             let first = groups.log_reader().first_index_from(group.partition(), segment);

@@ -29,7 +29,7 @@ pub(crate) async fn run(groups: Weak<Groups>, dormancy: Dormancy, stopping: Canc
     let mut before: Option<DiskHang> = None;
     while stopping.run_until_cancelled(dormancy.pause(CHECK_EVERY)).await.is_some() {
         let Some(groups) = groups.upgrade() else { return };
-        let hang = groups.disk_watch().check(groups.engine(), groups.log_reader().disk_reads());
+        let hang = groups.disk.check(groups.engine(), groups.log_reader().disk_reads());
         match (before, hang) {
             (None, None) => continue,
             (None, Some(hang)) => tracing::warn!(
@@ -46,14 +46,14 @@ pub(crate) async fn run(groups: Weak<Groups>, dormancy: Dormancy, stopping: Canc
 }
 
 fn act(groups: &Groups, hang: Option<DiskHang>) {
-    let config = groups.config();
+    let config = &groups.config;
     // If the hang affects only the storage engine, the log still works and may be needed for a
     // majority. The log cannot be trimmed though, so appends are refused once it is too large.
     let piles_up = |hang: DiskHang| {
         hang.is_of_log() || groups.log_reader().needed_bytes() > groups.log_bytes_max()
     };
     groups
-        .disk_watch()
+        .disk
         .refuse_appends(hang.is_some_and(|hang| hang.lasted() >= REFUSES_AFTER && piles_up(hang)));
     for group in groups.all() {
         group.shared().bypass.set(hang.is_some() && !group.is_leader());

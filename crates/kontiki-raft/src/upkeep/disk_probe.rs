@@ -30,7 +30,7 @@ const NO_PARTITION: PartitionId = PartitionId(u64::MAX);
 pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
     let mut idle = 0;
     loop {
-        let Some(durable) = groups.upgrade().map(|groups| groups.log_queue().durable()) else {
+        let Some(durable) = groups.upgrade().map(|groups| groups.queue.durable()) else {
             return;
         };
         tokio::select! {
@@ -38,7 +38,7 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
             () = stopping.cancelled() => return,
         }
         let Some(groups) = groups.upgrade() else { return };
-        let queue = groups.log_queue();
+        let queue = &groups.queue;
         idle = if queue.durable() == durable { idle + 1 } else { 0 };
         if idle >= if queue.disk().needs_probing() { 1 } else { IDLE_INTERVALS } {
             idle = 0;

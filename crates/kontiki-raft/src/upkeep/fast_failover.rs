@@ -40,7 +40,7 @@ impl Groups {
     pub fn succeed(self: &Arc<Self>, dead: NodeId) {
         for group in self.all() {
             let Some((leader, vote)) = led_by(&group, dead) else { continue };
-            let stopping = self.stopping().clone();
+            let stopping = self.stopping.clone();
             tokio::spawn(async move {
                 tokio::select! {
                     () = campaign(&group, leader, vote) => {}

@@ -110,7 +110,7 @@ impl Compactor {
                 }
             }
         }
-        let rest_max = Duration::from_millis(groups.config().history.retention_ms / 4);
+        let rest_max = Duration::from_millis(groups.config.history.retention_ms / 4);
         self.rests_until = Some(
             Instant::now() + rests_until.saturating_duration_since(Instant::now()).min(rest_max),
         );
@@ -145,7 +145,7 @@ impl Compactor {
 /// Compacts a part if that is worthwhile.
 async fn reclaim(groups: &Groups, candidate: Candidate, seed: u64) -> Result<Verdict, Fault> {
     let engine = groups.engine().clone();
-    let least_bytes = groups.config().history.reclaim_bytes_min;
+    let least_bytes = groups.config.history.reclaim_bytes_min;
     let work = move || {
         let examine = || examine(&*engine, &candidate, least_bytes, seed);
         let compact = || engine.compact(&candidate.part.from, &candidate.part.to);

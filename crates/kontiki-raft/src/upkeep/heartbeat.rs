@@ -47,7 +47,7 @@ pub(crate) async fn run(groups: Weak<Groups>, dormancy: Dormancy, stopping: Canc
     let mut was_late = false;
     while stopping.run_until_cancelled(dormancy.until_awake()).await.is_some() {
         let Some(every) =
-            groups.upgrade().map(|groups| groups.config().options.quiescent_heartbeat())
+            groups.upgrade().map(|groups| groups.config.options.quiescent_heartbeat())
         else {
             return;
         };
@@ -72,24 +72,24 @@ impl Groups {
     fn send_heartbeats(self: &Arc<Self>, in_time: bool) {
         // Read the sequence numbers of the last replies before reading the groups' state, so that
         // the state in each heartbeat is newer than the reply that it names.
-        let known = self.heartbeats().followers.lock().clone();
+        let known = self.heartbeats.followers.lock().clone();
         let silent = |node: &FollowerNode| {
             node.silent_since
-                .is_some_and(|since| since.elapsed() > self.config().options.gone_after())
+                .is_some_and(|since| since.elapsed() > self.config.options.gone_after())
         };
         let gone: BTreeSet<NodeId> =
             known.iter().filter(|(_, node)| silent(node)).map(|(node, _)| *node).collect();
         let mut idle_on: BTreeMap<NodeId, Vec<(Group, IdleGroup)>> = BTreeMap::new();
         for group in self.all() {
             if group.quiescence().is_quiescent_follower() {
-                wake_if_needed(&group, &self.config().options, in_time);
+                wake_if_needed(&group, &self.config.options, in_time);
                 continue;
             }
 
-            let idle = idle_followers(&group, &self.config().options, &gone);
-            give_way(&group, &self.config().options, idle.is_some());
+            let idle = idle_followers(&group, &self.config.options, &gone);
+            give_way(&group, &self.config.options, idle.is_some());
             let Some(followers) = idle else {
-                wake_if_needed(&group, &self.config().options, in_time);
+                wake_if_needed(&group, &self.config.options, in_time);
                 continue;
             };
             for (node, idle) in followers {
@@ -97,7 +97,7 @@ impl Groups {
             }
         }
 
-        let mut nodes = self.heartbeats().followers.lock();
+        let mut nodes = self.heartbeats.followers.lock();
         // A node that is sent no heartbeat in this round does not count as unresponsive.
         nodes
             .iter_mut()
@@ -125,9 +125,9 @@ impl Groups {
         let heartbeat = Heartbeat { after, idle };
         let answer = tokio::select! {
             answer = self.call_heartbeat(to, &heartbeat) => answer,
-            () = self.stopping().cancelled() => return,
+            () = self.stopping.cancelled() => return,
         };
-        if let Some(node) = self.heartbeats().followers.lock().get_mut(&to) {
+        if let Some(node) = self.heartbeats.followers.lock().get_mut(&to) {
             node.last_answer = answer.as_ref().map_or(node.last_answer, |(reply, _)| reply.number);
             // After any error, the next heartbeat has the whole list.
             node.list = answer
@@ -164,7 +164,7 @@ impl Groups {
 
     /// Returns the kind and the payload of the shortest message for a heartbeat.
     fn encode_heartbeat(&self, to: NodeId, heartbeat: &Heartbeat) -> (u32, Vec<u8>) {
-        let kept = self.heartbeats().followers.lock().get(&to).and_then(|node| node.list.clone());
+        let kept = self.heartbeats.followers.lock().get(&to).and_then(|node| node.list.clone());
         let Some((list, _)) = kept.filter(|(_, kept)| is_same_list(kept, &heartbeat.idle)) else {
             return (HEARTBEAT, encoding::encode(heartbeat));
         };
@@ -186,7 +186,7 @@ impl Groups {
             return Err(codec::refused("a heartbeat", "it names no group"));
         };
         let from = ReplicaIdentity {
-            identity: self.identity().clone(),
+            identity: self.identity.clone(),
             partition: *partition,
             replica: *leader,
         };
@@ -194,9 +194,9 @@ impl Groups {
         let message = from.envelope(to, *follower, kind, payload.into(), Vec::new());
 
         let answer =
-            self.config().transport.call(to, message, self.config().options.reply_timeout()).await;
-        let answer = answer.inspect_err(|error| self.identity().note_refused(to, error))?;
-        self.identity().check(&answer)?;
+            self.config.transport.call(to, message, self.config.options.reply_timeout()).await;
+        let answer = answer.inspect_err(|error| self.identity.note_refused(to, error))?;
+        self.identity.check(&answer)?;
         if (answer.from_node, answer.kind) != (to, HEARTBEAT_REPLY) {
             let why = format!(
                 "{to} was sent a heartbeat, and {} has answered something else",

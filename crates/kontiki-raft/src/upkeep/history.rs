@@ -76,7 +76,7 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
             () = stopping.cancelled() => return,
         }
         let Some(groups) = groups.upgrade() else { return };
-        wait = round(&groups.config().history).min(wait * 2);
+        wait = round(&groups.config.history).min(wait * 2);
         tokio::select! {
             () = reclaimer.round(&groups) => {}
             () = stopping.cancelled() => return,
@@ -87,7 +87,7 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
 /// Runs a round now, if a horizon lags by more than the interval between rounds. The horizons are
 /// stored, so they show when a round is due even if no process lives long enough for its first one.
 pub(super) async fn run_if_overdue(groups: &Groups) {
-    let interval = round(&groups.config().history);
+    let interval = round(&groups.config.history);
     let lag = |group: &Group| {
         Duration::from_millis(
             retention_limit(groups).ms().saturating_sub(group.reader().horizon().ms()),
@@ -147,7 +147,7 @@ impl Reclaimer {
     /// the horizon should advance.
     fn due(&mut self, groups: &Groups, group: &Group) -> Option<Version> {
         let reader = group.reader();
-        let retention_ms = groups.config().history.retention_ms;
+        let retention_ms = groups.config.history.retention_ms;
         let clock = reader.clock();
         // An etcd-compatible (pinned) namespace is compacted only at the request of its clients.
         if reader.descriptor().is_pinned() {
@@ -169,7 +169,7 @@ impl Reclaimer {
     /// The evidence is an old sample of its clock or, because a restart loses the samples, an old
     /// record. Otherwise a node that restarts often would never collect garbage.
     async fn has_outlived_retention(&self, groups: &Groups, group: &Group) -> bool {
-        let retention = Duration::from_millis(groups.config().history.retention_ms);
+        let retention = Duration::from_millis(groups.config.history.retention_ms);
         if self
             .clocks
             .get(&group.partition())
@@ -221,7 +221,7 @@ impl Reclaimer {
             // Flush first, because compactions may rely only on durable horizons.
             groups.flush().await?;
         }
-        let options = &groups.config().history;
+        let options = &groups.config.history;
         let rounds_per_pass =
             u128::from(options.retention_ms / PASSES_PER_RETENTION) / round(options).as_millis();
         self.compactor.round(groups, rounds_per_pass as usize).await
@@ -230,7 +230,7 @@ impl Reclaimer {
 
 /// Returns the version that corresponds to the wall-clock time one retention period ago.
 fn retention_limit(groups: &Groups) -> Version {
-    Version::from_ms(groups.wall_ms().saturating_sub(groups.config().history.retention_ms))
+    Version::from_ms(groups.wall_ms().saturating_sub(groups.config.history.retention_ms))
 }
 
 /// Searches a range for a record at or below `version`, and returns whether one was found. Only the

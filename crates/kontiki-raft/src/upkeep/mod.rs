@@ -42,7 +42,7 @@ impl Groups {
         let loops = groups.loops();
         let weak = || Arc::downgrade(&groups);
         let dormancy = || groups.dormancy().clone();
-        let stopping = || groups.stopping().clone();
+        let stopping = || groups.stopping.clone();
         loops.spawn("following splits and merges", Self::follow_range_changes(weak(), stopping()));
         loops.spawn("trimming the log", compaction::run(weak(), dormancy(), stopping()));
         loops.spawn("removing old versions", history::run(weak(), stopping()));

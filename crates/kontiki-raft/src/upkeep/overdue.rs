@@ -28,7 +28,7 @@ impl Groups {
 
     /// Returns whether the log is long enough to slow a start down.
     pub fn has_long_log(&self) -> bool {
-        self.log_reader().recovery_bytes() > self.config().log.segment_bytes / LONG_LOG_FRACTION
+        self.log_reader().recovery_bytes() > self.config.log.segment_bytes / LONG_LOG_FRACTION
     }
 
     /// Trims a long log, and removes the versions and tombstones that are overdue. The node must be

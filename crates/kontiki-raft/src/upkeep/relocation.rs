@@ -26,7 +26,7 @@ impl Relocation {
             return;
         }
 
-        let relocated = groups.log_queue().relocate().await;
+        let relocated = groups.queue.relocate().await;
         if let Some(fault) = groups.failures().first("relocating", None, &relocated) {
             tracing::warn!(
                 %partition,

@@ -21,7 +21,7 @@ impl Groups {
     /// Returns the time until the log's size must be checked again.
     pub(crate) fn trim_interval(&self) -> Duration {
         Duration::from_millis(
-            self.config().retention.every_ms.min(self.log_room.lock().interval_ms_max()),
+            self.config.retention.every_ms.min(self.log_room.lock().interval_ms_max()),
         )
     }
 
@@ -31,7 +31,7 @@ impl Groups {
         if let Some(fault) = self.failures.first("fitting segments", None, &fitted) {
             tracing::warn!(%fault, "the raft log could not give back disk space");
         }
-        let retention = &self.config().retention;
+        let retention = &self.config.retention;
         LogRetention {
             node_bytes: retention.node_bytes.min(self.log_room.lock().log_bytes_max()),
             ..retention.clone()

@@ -86,7 +86,7 @@ impl Groups {
         let refused = self.queue.fault();
         if refused.is_some() {
             let room = Room {
-                disk: self.config().disk.clone(),
+                disk: self.config.disk.clone(),
                 reserve_bytes: self.queue.preallocation.segment_bytes(),
             };
             try_blocking(self.exec(), "looking for room for the raft log", move || room.check())

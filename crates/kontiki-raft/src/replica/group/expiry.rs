@@ -35,7 +35,7 @@ impl Group {
     /// Returns how long the lease clock has been paused since the last call, counting only the time
     /// while this replica was the leader.
     pub fn take_time_stood(&self) -> Duration {
-        self.inner.lease_time.take_paused()
+        self.inner.lease_time.clock.take_paused()
     }
 
     /// Returns whether this replica is a follower whose lease clock may differ from its leader's.

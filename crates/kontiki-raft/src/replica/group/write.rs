@@ -106,9 +106,7 @@ impl Group {
                     self.inner.lock_waits.yield_to_writers(&step).await;
                 }
                 check_room(&self.reader().locks())?;
-                let allowance = Duration::from_secs(
-                    (step.size_bytes() / limits::SLOW_LINK_BYTES_PER_SECOND) as u64,
-                );
+                let allowance = limits::replication_allowance(step.size_bytes());
                 queue_timeout = Some(PREPARE_QUEUE_TIMEOUT + allowance / 2);
             }
             TxnStep::Commit(commit)
