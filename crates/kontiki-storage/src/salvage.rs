@@ -16,6 +16,7 @@ mod redo;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
+use kontiki_types::txn::Spans;
 use kontiki_types::{KeyRange, key};
 
 pub use self::adoption::{Namespaces, adopt_records, applied_index, descriptor};
@@ -47,19 +48,8 @@ pub fn keys_of(gap: &RangeInclusive<Vec<u8>>) -> Option<KeyRange> {
 }
 
 /// Returns the union of some ranges, as disjoint ranges in key order.
-pub fn union(mut ranges: Vec<KeyRange>) -> Vec<KeyRange> {
-    ranges.retain(|range| !range.is_empty());
-    ranges.sort_by(|one, other| one.start.cmp(&other.start));
-
-    let mut joined: Vec<KeyRange> = Vec::new();
-    for range in ranges {
-        match joined.last_mut() {
-            Some(last) if last.contains_range(&range) => {}
-            Some(last) if range.start <= last.end => last.end = range.end,
-            _ => joined.push(range),
-        }
-    }
-    joined
+pub fn union(ranges: Vec<KeyRange>) -> Vec<KeyRange> {
+    Spans::from_iter(ranges).ranges().to_vec()
 }
 
 /// Returns a limited number of ranges that cover the given ones.

@@ -227,7 +227,7 @@ fn unknown(name: &str) -> Reject {
     Reject::invalid(format!("there is no user {name}; `kontiki user list` lists the users"))
 }
 
-fn within(count: usize, limit: usize, what: &str, remedy: &str) -> Result<(), Reject> {
+pub(super) fn within(count: usize, limit: usize, what: &str, remedy: &str) -> Result<(), Reject> {
     if count > limit {
         return Err(Reject::invalid(format!(
             "that would make {count} {what}, the limit is {limit}; {remedy}"

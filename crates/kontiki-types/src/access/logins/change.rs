@@ -8,6 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{Account, Logins, Password, Permission, TokenKey};
+use crate::access::change::within;
 use crate::access::{ANONYMOUS, ROOT, Rules, check_user_name};
 use crate::limits::{
     GRANT_PREFIX_BYTES_MAX, LOGIN_BYTES_MAX, LOGIN_NAME_BYTES_MAX, LOGIN_PERMISSIONS_MAX, USERS_MAX,
@@ -268,15 +269,6 @@ fn check_permission(Permission { key, end, reads, writes }: &Permission) -> Resu
         "bytes in a bound of the permission",
         "shorten it",
     )
-}
-
-fn within(count: usize, limit: usize, what: &str, remedy: &str) -> Result<(), Reject> {
-    if count > limit {
-        return Err(Reject::invalid(format!(
-            "that would make {count} {what}, the limit is {limit}; {remedy}"
-        )));
-    }
-    Ok(())
 }
 
 /// Describes a range without truncating its bounds, because long bounds must be distinguishable in
