@@ -45,7 +45,6 @@ pub(super) enum Lane {
     Single,
 }
 
-/// The links of one node.
 pub(crate) struct Links {
     identity: Identity,
     transport: Arc<dyn Transport>,

@@ -185,7 +185,6 @@ fn corrupt(what: &str, error: &DecodeError) -> Fault {
     Fault::corrupt(what, error.to_string())
 }
 
-/// Encodes a log id for storage.
 pub(crate) fn encode_log_id(id: &LogId) -> Bytes {
     bytes(&WireLogId::from(id))
 }
@@ -195,12 +194,10 @@ pub(crate) fn decode_log_id(bytes: &[u8], what: &str) -> Result<LogId, Fault> {
     encoding::decode::<WireLogId>(bytes).map(LogId::from).map_err(|error| corrupt(what, &error))
 }
 
-/// Encodes a vote for storage.
 pub(crate) fn encode_vote(vote: &Vote) -> Bytes {
     bytes(&WireVote::from(vote))
 }
 
-/// Decodes a stored vote.
 pub(crate) fn decode_vote(bytes: &[u8]) -> Result<Vote, Fault> {
     encoding::decode::<WireVote>(bytes)
         .map(Vote::from)
@@ -215,7 +212,6 @@ pub(crate) fn encode_stored_membership(stored: &StoredMembership) -> Bytes {
     })
 }
 
-/// Decodes a stored membership.
 pub(crate) fn decode_stored_membership(stored: &[u8]) -> Result<StoredMembership, Fault> {
     let parse = || -> Result<StoredMembership, DecodeError> {
         let wire: WireStoredMembership = encoding::decode(stored)?;
@@ -336,7 +332,6 @@ pub(crate) fn parse<'p, T: Deserialize<'p>>(
     encoding::decode(payload).map_err(|error| refused(what, error))
 }
 
-/// Decodes an append request.
 pub(crate) fn decode_append(envelope: &Envelope) -> Result<AppendRequest, TransportError> {
     let wire: WireAppend = parse("append request", &envelope.payload)?;
     check_bodies(wire.heads.len(), envelope)?;
@@ -367,12 +362,10 @@ impl From<WireAppendReply> for AppendReply {
     }
 }
 
-/// Encodes the reply to one append request.
 pub(crate) fn encode_append_reply(reply: &AppendReply) -> Bytes {
     bytes(&WireAppendReply::from(reply))
 }
 
-/// Decodes the reply to one append request.
 pub(crate) fn decode_append_reply(payload: &[u8]) -> Result<AppendReply, TransportError> {
     parse::<WireAppendReply>("append reply", payload).map(Into::into)
 }
@@ -408,12 +401,10 @@ pub(crate) fn decode_vote_reply(payload: &[u8]) -> Result<VoteReply, TransportEr
     Ok(VoteReply::new(Vote::from(wire.vote), wire.last.map(LogId::from), wire.granted))
 }
 
-/// openraft's leadership transfer request.
 pub(crate) type TransferRequest = openraft::raft::TransferLeaderRequest<TypeConfig>;
 /// openraft's reply to a leadership transfer request.
 pub(crate) type TransferReply = openraft::raft::TransferLeaderResponse<TypeConfig>;
 
-/// Encodes a leadership transfer request.
 pub(crate) fn encode_transfer(request: &TransferRequest) -> Bytes {
     bytes(&WireTransfer {
         vote: request.from_leader().into(),
@@ -422,7 +413,6 @@ pub(crate) fn encode_transfer(request: &TransferRequest) -> Bytes {
     })
 }
 
-/// Decodes a leadership transfer request.
 pub(crate) fn decode_transfer(payload: &[u8]) -> Result<TransferRequest, TransportError> {
     let wire: WireTransfer = parse("transfer request", payload)?;
     Ok(TransferRequest::new(wire.vote.into(), wire.to, wire.last.map(LogId::from)))

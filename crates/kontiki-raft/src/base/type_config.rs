@@ -28,7 +28,6 @@ impl fmt::Display for Payload {
 /// its address.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReplicaNode {
-    /// The node's id.
     pub(crate) node: u64,
 }
 

@@ -39,7 +39,6 @@ impl DiskSpeed {
         self.0.own_us.load(Ordering::Relaxed)
     }
 
-    /// Returns the duration of the last fsync.
     pub(crate) fn last_fsync(&self) -> Duration {
         Duration::from_micros(self.0.last_us.load(Ordering::Relaxed))
     }

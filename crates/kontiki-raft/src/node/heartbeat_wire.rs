@@ -65,7 +65,6 @@ pub(crate) struct Repeat {
     pub(crate) confirmed_us: u64,
 }
 
-/// The reply to a heartbeat.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct HeartbeatReply {
     pub(crate) number: u64,

@@ -251,7 +251,6 @@ impl Group {
         &self.shared().reader
     }
 
-    /// This node.
     pub(crate) fn node(&self) -> NodeId {
         self.shared().node
     }
@@ -322,7 +321,6 @@ impl Group {
         &self.shared().log
     }
 
-    /// The replica's quiescence state.
     pub(crate) fn quiescence(&self) -> &Arc<Quiescence> {
         &self.shared().quiescence
     }

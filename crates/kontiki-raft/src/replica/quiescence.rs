@@ -51,7 +51,6 @@ impl State {
     }
 }
 
-/// The quiescence of one replica.
 pub(crate) struct Quiescence {
     raft: Raft,
     dormancy: Dormancy,
@@ -196,7 +195,6 @@ impl Quiescence {
         self.lease
     }
 
-    /// Returns whether this replica is a quiescent follower.
     pub(crate) fn is_quiescent_follower(&self) -> bool {
         self.is_quiescent() && !self.leads()
     }

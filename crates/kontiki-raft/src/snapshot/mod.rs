@@ -87,7 +87,6 @@ const CHUNK_BYTES_MAX: usize = 1024 * 1024;
 /// The minimum send rate, even while clients write. One row of the maximum size must arrive before
 /// the receiver times out.
 const BYTES_PER_SECOND_MIN: u64 = 256 * 1024;
-/// The minimum of `progress_timeout_ms`.
 pub(crate) const PROGRESS_TIMEOUT_MS_MIN: u64 = 100;
 /// The maximum number of unacknowledged chunks. It is enough to keep the connection busy while the
 /// receiver writes.

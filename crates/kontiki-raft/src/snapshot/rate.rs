@@ -35,7 +35,6 @@ const PAUSE_MAX: Duration = Duration::from_secs(4);
 /// that is, more than a hundred per second. Membership changes alone stay far below that.
 const QUIET_REQUESTS: u64 = 25;
 
-/// The load of the log.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LogLoad {
     /// The number of requests that the log has received so far.

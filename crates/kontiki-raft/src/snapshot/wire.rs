@@ -68,12 +68,9 @@ pub(crate) enum Down {
     Installed { vote: WireVote },
 }
 
-/// The totals of a transfer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Totals {
-    /// The number of chunks.
     pub(crate) chunks: u64,
-    /// The number of rows.
     pub(crate) rows: u64,
     /// The total size of the chunks in bytes.
     pub(crate) bytes: u64,

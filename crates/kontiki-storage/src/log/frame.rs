@@ -21,12 +21,10 @@
 
 use super::record::{Cursor, Record};
 
-/// The size of a frame's header, in bytes.
 pub(crate) const FRAME_HEADER_BYTES: usize = 24;
 /// Frames start at multiples of this.
 pub(crate) const FRAME_ALIGN: u64 = 8;
 
-/// The header of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FrameHeader {
     pub(crate) crc: u32,

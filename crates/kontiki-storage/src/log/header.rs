@@ -54,7 +54,6 @@ const HAS_COMMITTED: u8 = 2;
 const HAS_PURGED: u8 = 4;
 const HAS_NEXT: u8 = 8;
 
-/// The header of a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) id: u64,

@@ -43,7 +43,6 @@ pub(crate) struct Bounds {
     pub(crate) first: u64,
     /// The index that the next entry must have. `None` until the group has had an entry or a purge.
     pub(crate) next: Option<u64>,
-    /// The last purged index.
     pub(crate) purged: Option<u64>,
 }
 

@@ -169,7 +169,6 @@ pub struct Log {
     tail: u64,
     /// The active segment's file has no holes (unallocated blocks) up to this offset.
     filled: u64,
-    /// The sequence number of the next frame.
     next_sequence: u64,
     /// All frames up to this sequence number are durable.
     synced: u64,

@@ -47,7 +47,6 @@ pub struct Preallocation {
 
 #[derive(Default)]
 struct State {
-    /// The size of new segments.
     segment_bytes: u64,
     /// The spare files that are ready for use.
     ready: Vec<Spare>,

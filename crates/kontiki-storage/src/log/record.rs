@@ -95,7 +95,6 @@ const VOTE: u8 = 4;
 const COMMITTED: u8 = 5;
 const FORGET: u8 = 6;
 
-/// The size of an entry's header, in bytes.
 pub(crate) const ENTRY_HEADER_BYTES: usize = 25;
 /// The offset of the CRC in an entry's header.
 const ENTRY_CRC_AT: usize = 21;

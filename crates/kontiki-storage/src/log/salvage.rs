@@ -49,7 +49,6 @@ pub struct SalvagedGroup {
     entries: BTreeMap<u64, RecordPosition>,
 }
 
-/// The position of an entry's record.
 #[derive(Clone, Copy, Debug)]
 struct RecordPosition {
     /// An index into `SalvagedLog::segments`.

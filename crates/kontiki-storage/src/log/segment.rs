@@ -96,7 +96,6 @@ impl Segment {
         Ok(Self { id, size, file, place })
     }
 
-    /// Reads the header.
     pub(crate) fn header(&self) -> Result<Header, Fault> {
         let mut window = Window::new(self);
         let header_bytes = Header::length(&self.place, window.get(0, PREFIX_BYTES)?)?;

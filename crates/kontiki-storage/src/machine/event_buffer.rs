@@ -16,7 +16,6 @@ use crate::schema;
 /// limits.
 const ROW_BYTES: usize = 192;
 
-/// The event buffer of one replica.
 #[derive(Debug)]
 pub(super) struct EventBuffer {
     /// The rows, grouped by version and sorted by key within each version. Keys include their

@@ -41,7 +41,6 @@ impl Chunk {
     }
 }
 
-/// The journal of one replica.
 pub(super) struct Journal {
     /// The node's budget owns the keys of full chunks, and drops the oldest.
     full: VecDeque<Chunk<Weak<Vec<u8>>>>,

@@ -62,7 +62,6 @@ struct Run<'a> {
     is_raised: bool,
 }
 
-/// Runs a transaction.
 pub(crate) fn run(stage: &Stage<'_>, txn: &Txn) -> Result<TxnOutcome, Fault> {
     if let Err(refusal) = txn.check_raised() {
         return Ok(Err(refusal));

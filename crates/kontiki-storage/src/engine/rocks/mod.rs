@@ -120,7 +120,6 @@ struct Store {
     background_jobs: u32,
     /// The compaction throttle.
     pace: Arc<Pace>,
-    /// The write throttle.
     throttle: Throttle,
     info_log: InfoLog,
     level0: Level0,

@@ -8,7 +8,6 @@ use rocksdb::DB;
 use crate::engine::RocksOptions;
 use crate::open_files;
 
-/// RocksDB's number of levels.
 const LEVELS: u32 = 7;
 
 /// Returns how many tables a database that is opened now may keep open.

@@ -13,7 +13,6 @@ use super::open_tables;
 use crate::engine::RocksOptions;
 use crate::{disk, schema};
 
-/// The version of RocksDB's table format.
 const TABLE_FORMAT_VERSION: i32 = 7;
 /// Bits of the bloom filter per key: about 1 % false positives.
 const BLOOM_BITS_PER_KEY: f64 = 10.0;

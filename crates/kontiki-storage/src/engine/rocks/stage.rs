@@ -83,7 +83,6 @@ struct Part {
     rows: Batch,
 }
 
-/// Returns the staging directory of a database.
 pub(super) fn directory(path: &Path) -> PathBuf {
     path.join(DIRECTORY)
 }

@@ -57,7 +57,6 @@ impl View for RocksView {
     }
 }
 
-/// A view of an engine that is closed.
 pub(super) struct ClosedView(pub(super) Fault);
 
 impl View for ClosedView {
