@@ -319,7 +319,7 @@ impl Stuck {
         for _ in 0..20 {
             self.write_others(32);
             self.log.relocate(|fault| damage.push(fault)).expect("relocates");
-            most = most.max(self.log.segments());
+            most = most.max(self.log.reader().segments());
         }
         (most, damage)
     }
@@ -579,5 +579,5 @@ fn readers_and_the_preparing_thread_do_not_disturb_the_writer() {
         }
         done.store(true, Ordering::Relaxed);
     });
-    assert!(log.segments() < 10, "{} segments are left", log.segments());
+    assert!(log.reader().segments() < 10, "{} segments are left", log.reader().segments());
 }

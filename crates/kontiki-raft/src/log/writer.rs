@@ -101,14 +101,9 @@ impl LogWriter {
         }
     }
 
-    /// Runs the writer as a task, for an executor without threads. `fsync_takes` returns the
-    /// simulated duration of each fsync. If the simulated machine crashes during that time, the
-    /// batch is written but not synced.
-    pub async fn run_inline(self, mut fsync_takes: impl FnMut() -> Duration + Send) {
-        self.run_inline_with(move || tokio::time::sleep(fsync_takes())).await;
-    }
-
-    /// Like [`LogWriter::run_inline`], but each fsync lasts until a future completes.
+    /// Runs the writer as a task, for an executor without threads. Each fsync lasts until a future
+    /// from `fsync` completes. If the simulated machine crashes during that time, the batch is
+    /// written but not synced.
     pub async fn run_inline_with<F: Future<Output = ()>>(
         mut self,
         mut fsync: impl FnMut() -> F + Send,

@@ -72,7 +72,8 @@ impl Trimmer {
         })
     }
 
-    /// Ensures that at least the log's first entry is purged.
+    /// Ensures that at least the log's first entry is purged, so that a joining replica starts from
+    /// a snapshot.
     pub(super) async fn ensure_trimmed(&self) -> Result<(), CallError> {
         let purged = |metrics: &RaftMetrics<TypeConfig>| metrics.purged.is_some();
         if purged(&self.shared.raft.metrics().borrow_watched()) {

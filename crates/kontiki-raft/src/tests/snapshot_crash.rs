@@ -112,9 +112,9 @@ struct Stepwise(Arc<Power>);
 impl Exec for Stepwise {
     fn spawn_log_writer(&self, writer: LogWriter) -> io::Result<()> {
         let power = self.0.clone();
-        tokio::spawn(writer.run_inline(move || {
+        tokio::spawn(writer.run_inline_with(move || {
             power.step();
-            STEP_TAKES
+            tokio::time::sleep(STEP_TAKES)
         }));
         Ok(())
     }

@@ -25,9 +25,9 @@ struct Timed {
 impl Exec for Timed {
     fn spawn_log_writer(&self, writer: LogWriter) -> std::io::Result<()> {
         let fsync_ms = self.fsync_ms.clone();
-        tokio::spawn(
-            writer.run_inline(move || Duration::from_millis(fsync_ms.load(Ordering::Relaxed))),
-        );
+        tokio::spawn(writer.run_inline_with(move || {
+            tokio::time::sleep(Duration::from_millis(fsync_ms.load(Ordering::Relaxed)))
+        }));
         Ok(())
     }
 

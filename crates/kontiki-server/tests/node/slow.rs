@@ -112,9 +112,9 @@ struct SlowDisk(Arc<AtomicU64>, Arc<dyn Exec>);
 impl Exec for SlowDisk {
     fn spawn_log_writer(&self, writer: LogWriter) -> io::Result<()> {
         let slower_ms = self.0.clone();
-        tokio::spawn(
-            writer.run_inline(move || Duration::from_millis(slower_ms.load(Ordering::Relaxed))),
-        );
+        tokio::spawn(writer.run_inline_with(move || {
+            tokio::time::sleep(Duration::from_millis(slower_ms.load(Ordering::Relaxed)))
+        }));
         Ok(())
     }
 

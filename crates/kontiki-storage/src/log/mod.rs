@@ -307,11 +307,6 @@ impl Log {
         self.reader().size_bytes()
     }
 
-    /// Returns the number of segments.
-    pub fn segments(&self) -> usize {
-        self.reader().segments()
-    }
-
     /// Returns whether the log can still be written. A write that finds no disk space or no file
     /// descriptor leaves the log unchanged. Any other fault poisons it.
     pub fn is_alive(&self) -> bool {

@@ -300,7 +300,7 @@ mod tests {
             .expect("writes");
             log.sync().expect("syncs");
         }
-        assert_eq!(log.segments(), 3);
+        assert_eq!(log.reader().segments(), 3);
         disk
     }
 

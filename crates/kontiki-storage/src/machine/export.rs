@@ -71,12 +71,6 @@ impl Machine {
     }
 }
 
-impl std::fmt::Debug for Export {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Export").field("header", &self.header).finish_non_exhaustive()
-    }
-}
-
 impl Export {
     /// Returns the replica's metadata: everything in the snapshot except its rows.
     pub fn header(&self) -> &Header {

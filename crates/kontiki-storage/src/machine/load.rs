@@ -61,15 +61,6 @@ struct Staged {
     namespace: Option<NamespaceId>,
 }
 
-impl std::fmt::Debug for Load {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Load")
-            .field("namespaces", &self.namespaces)
-            .field("version", &self.version)
-            .finish_non_exhaustive()
-    }
-}
-
 impl Load {
     /// Begins a load into an engine that holds all partitions of a cluster, and that nothing else
     /// uses. The rows get versions above `above`, and above the clocks of all partitions.

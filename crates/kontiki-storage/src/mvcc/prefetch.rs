@@ -29,12 +29,6 @@ pub struct Prefetch {
     next: AtomicUsize,
 }
 
-impl std::fmt::Debug for Prefetch {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Prefetch").field("keys", &self.keys.len()).finish_non_exhaustive()
-    }
-}
-
 impl Prefetch {
     /// Returns the number of threads worth starting.
     pub fn threads(&self) -> usize {

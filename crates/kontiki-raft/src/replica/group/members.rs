@@ -39,7 +39,7 @@ impl Group {
             }
             None => {}
         }
-        self.ensure_log_trimmed().await?;
+        self.inner.trimmer.ensure_trimmed().await?;
         let nodes = [(replica.0, ReplicaNode { node: node.0 })].into();
         self.inner.changes.change(ChangeMembers::AddNodes(nodes), true, seen).await
     }
@@ -110,12 +110,6 @@ impl Group {
     /// changed.
     pub async fn set_descriptor(&self, descriptor: Descriptor) -> Result<(), CallError> {
         self.inner.changes.set_descriptor(descriptor).await
-    }
-
-    /// Ensures that at least the log's first entry is purged, so that a joining replica starts from
-    /// a snapshot.
-    pub(crate) async fn ensure_log_trimmed(&self) -> Result<(), CallError> {
-        self.inner.trimmer.ensure_trimmed().await
     }
 
     /// Transfers leadership to another node and waits until that node leads.
