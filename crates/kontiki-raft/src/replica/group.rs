@@ -132,30 +132,16 @@ pub(crate) struct Parts {
 
 impl Group {
     pub(crate) fn start(parts: Parts) -> Self {
-        let Parts {
-            node,
-            partition,
-            replica,
-            raft,
-            reader,
-            applied,
-            acknowledged,
-            log,
-            disk,
-            quiescence,
-            wall_ms,
-            ..
-        } = parts;
+        let Parts { partition, replica, raft, applied, acknowledged, log, quiescence, .. } = parts;
         let bypass = Bypass::default();
         let timeline = Arc::new(Timeline::new(acknowledged.clone(), log.clone()));
-        let level = parts.level;
-        let wall = wall_ms.clone();
+
         let proposer = Proposer::start(
             partition,
             raft.clone(),
             quiescence.clone(),
-            wall,
-            level,
+            parts.wall_ms.clone(),
+            parts.level,
             bypass.clone(),
             timeline.clone(),
             parts.latency.clone(),
@@ -182,14 +168,14 @@ impl Group {
         let announce = move |leader| _ = parts.elected.send((partition, leader));
         let leadership = Leadership::follow(&raft, replica, parts.latency.clone(), announce);
         let shared = Arc::new(Shared {
-            node,
+            node: parts.node,
             partition,
             replica,
             raft,
             log,
-            reader,
+            reader: parts.reader,
             applied,
-            disk,
+            disk: parts.disk,
             bypass,
             acknowledged,
             abstention: parts.abstention,
@@ -218,7 +204,7 @@ impl Group {
             outgoing: parts.outgoing,
             incoming: Arc::default(),
             check_view: parts.check_view,
-            wall_ms,
+            wall_ms: parts.wall_ms,
             reached: AtomicU64::new(0),
         };
         Self { inner: Arc::new(inner) }

@@ -43,6 +43,7 @@ pub(crate) struct Hints {
     budget: Arc<CacheBudget>,
 }
 
+#[derive(Default)]
 struct Known {
     journal: Journal,
     gaps: Gaps,
@@ -76,15 +77,8 @@ pub(super) struct Run {
 
 impl Hints {
     pub(crate) fn new(range: &KeyRange, clock: Version, budget: Arc<CacheBudget>) -> Self {
-        let known = Known {
-            journal: Journal::new(clock),
-            gaps: Gaps::default(),
-            shortcuts: Gaps::default(),
-            own: schema::data(range),
-            horizon: Version::ZERO,
-            trimmed_len: 0,
-            bytes_noted: 0,
-        };
+        let known =
+            Known { journal: Journal::new(clock), own: schema::data(range), ..Known::default() };
         Self { known: RwLock::new(known), budget }
     }
 

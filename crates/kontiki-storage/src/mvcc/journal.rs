@@ -41,6 +41,7 @@ impl Chunk {
     }
 }
 
+#[derive(Default)]
 pub(super) struct Journal {
     /// The node's budget owns the keys of full chunks, and drops the oldest.
     full: VecDeque<Chunk<Weak<Vec<u8>>>>,
@@ -57,14 +58,7 @@ pub(super) struct Journal {
 
 impl Journal {
     pub(super) fn new(clock: Version) -> Self {
-        Self {
-            full: VecDeque::new(),
-            open: Vec::new(),
-            open_at: 0,
-            start: 0,
-            since: clock,
-            written_bytes: 0,
-        }
+        Self { since: clock, ..Self::default() }
     }
 
     /// Empties the journal, because records have appeared without a batch. Earlier positions become
