@@ -41,7 +41,6 @@ mod map_updates;
 mod member;
 mod partitioning;
 mod problems;
-mod public_error;
 mod quorum;
 pub(crate) mod rpc;
 mod seeds;
@@ -55,6 +54,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
+use kontiki_proto::error::in_user_keys;
 use kontiki_types::access::OnBehalf;
 use kontiki_types::{
     CallError, ClusterId, Error, ErrorKind, NamespaceId, NodeId, PartitionId, PartitionMap, Token,
@@ -64,7 +64,6 @@ use tokio::time::Instant;
 
 use self::lease::renewer::Renewer;
 use self::map_updates::with_map_updates;
-use self::public_error::public;
 use self::rpc::Rpc;
 use crate::dial::{Dial, rotated, secured};
 use crate::endpoint::request::TypedRequest;
@@ -335,7 +334,7 @@ impl Client {
                 );
                 Error::with_source(ErrorKind::Stopped, message, error)
             }
-            _ => public(error),
+            _ => in_user_keys(error).into(),
         }
     }
 

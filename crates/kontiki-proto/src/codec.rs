@@ -23,15 +23,9 @@ fn buffers() -> BufferSettings {
 }
 
 /// The codec of all services: sends `T`, receives `U`.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Codec<T, U> {
     messages: PhantomData<(T, U)>,
-}
-
-impl<T, U> Default for Codec<T, U> {
-    fn default() -> Self {
-        Self { messages: PhantomData }
-    }
 }
 
 impl<T, U> tonic::codec::Codec for Codec<T, U>

@@ -100,7 +100,7 @@ fn of_kind(error: &Error) -> CallError {
 }
 
 fn status(error: &CallError, keys: Keys) -> Status {
-    let shown = in_user_keys(error, keys);
+    let shown = if keys == Keys::User { error.clone() } else { in_user_keys(error.clone()) };
     let refused_add =
         if let CallError::Reject(reject) = &shown { counter::refused(reject) } else { None };
     let message = clip(
@@ -152,25 +152,22 @@ fn clip(text: &str, bytes_max: usize) -> String {
     format!("{}...", &text[..text.floor_char_boundary(bytes_max - 3)])
 }
 
-/// Returns the error with its keys converted to user keys, for the status message.
-fn in_user_keys(error: &CallError, keys: Keys) -> CallError {
-    if keys == Keys::User {
-        return error.clone();
-    }
-    let strip = |internal: &kontiki_types::Bytes| match key::split_internal(internal) {
-        Some(_) => internal.slice(key::NAMESPACE_PREFIX_BYTES..),
-        None => internal.clone(),
+/// Replaces the internal keys in an error with user keys.
+pub fn in_user_keys(mut error: CallError) -> CallError {
+    let strip = |internal: &mut kontiki_types::Bytes| {
+        if key::split_internal(internal).is_some() {
+            *internal = internal.slice(key::NAMESPACE_PREFIX_BYTES..);
+        }
     };
-    let mut shown = error.clone();
-    match &mut shown {
-        CallError::Reject(Reject::ConditionFailed { key, .. }) => *key = strip(key),
+    match &mut error {
+        CallError::Reject(Reject::ConditionFailed { key, .. }) => strip(key),
         CallError::Reject(Reject::CrossPartition { key_a, key_b, .. }) => {
-            *key_a = strip(key_a);
-            *key_b = strip(key_b);
+            strip(key_a);
+            strip(key_b);
         }
         _ => {}
     }
-    shown
+    error
 }
 
 /// Returns the gRPC code and reason for an error, following the table at the top of `error.proto`.
@@ -276,16 +273,15 @@ pub fn from_failure(failure: v1::Failure) -> Status {
 /// Formats a status with its root cause, such as the "Connection refused" behind "tcp connect
 /// error".
 fn told(status: &Status) -> String {
-    let mut said = format!("{:?}: {}", status.code(), status.message());
-    let mut source = status.source();
-    while let Some(error) = source {
-        source = error.source();
-        let cause = error.to_string();
-        if source.is_none() && !said.contains(&cause) {
-            said = format!("{said}: {cause}");
-        }
+    let said = format!("{:?}: {}", status.code(), status.message());
+    match causes(status).last().map(|root| root.to_string()) {
+        Some(root) if !said.contains(&root) => format!("{said}: {root}"),
+        _ => said,
     }
-    said
+}
+
+fn causes(status: &Status) -> impl Iterator<Item = &(dyn StdError + 'static)> {
+    std::iter::successors(status.source(), |error| (*error).source())
 }
 
 fn from_details(status: &Status) -> Option<CallError> {
@@ -300,8 +296,7 @@ fn from_details(status: &Status) -> Option<CallError> {
 /// If this process aborted the handshake because it does not trust the node, returns the `Denied`
 /// error.
 pub fn untrusted(status: &Status) -> Option<CallError> {
-    let mut causes = std::iter::successors(status.source(), |error| (*error).source());
-    let denied = causes.find_map(|error| {
+    let denied = causes(status).find_map(|error| {
         error.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref::<Denied>()
     })?;
     Some(denied.clone().into())
@@ -309,14 +304,7 @@ pub fn untrusted(status: &Status) -> Option<CallError> {
 
 /// Whether the request was certainly not sent, because no connection could be made.
 fn never_sent(status: &Status) -> bool {
-    let mut source = status.source();
-    while let Some(error) = source {
-        if error.is::<tonic::ConnectError>() {
-            return true;
-        }
-        source = error.source();
-    }
-    false
+    causes(status).any(|error| error.is::<tonic::ConnectError>())
 }
 
 #[cfg(test)]

@@ -184,8 +184,11 @@ impl Shared {
         timeout: Duration,
     ) -> Result<ReadReply, CallError> {
         let failed = |status: tonic::Status| from_status(&status, false);
-        let request =
-            v1::ScanRequest { route: None, ..convert::count_request(route, level, &scan)? };
+        let request = v1::ScanRequest {
+            route: None,
+            count_only: true,
+            ..convert::scan_request(route, level, &scan)?
+        };
         let mut kv = self.kv(route.partition);
         let mut pages = kv.scan(timed(request, timeout)).await.map_err(failed)?.into_inner();
         let mut rows = 0;

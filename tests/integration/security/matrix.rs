@@ -320,7 +320,7 @@ impl Wire {
             }
             Call::Write(part, key) => Question::Write(v1::WriteRequest {
                 route,
-                ..convert::write_request(any, &write(part, key)).unwrap()
+                ..convert::txn_request(any, &write(part, key).into()).unwrap()
             }),
             Call::Clock => {
                 Question::Clock(v1::ClockRequest { key: "b/1".into(), route, ..Default::default() })

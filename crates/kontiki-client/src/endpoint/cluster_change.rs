@@ -3,7 +3,7 @@
 
 use kontiki_proto::{convert, v1};
 use kontiki_types::{
-    CallError, ClusterId, Level, NodeId, NodeInfo, PartitionId, Reject, ReplicaId, StoreId,
+    CallError, ClusterId, Level, NodeId, NodeInfo, PartitionId, ReplicaId, StoreId,
 };
 
 /// A change of the cluster's membership or replica placement.
@@ -78,11 +78,8 @@ impl TryFrom<v1::JoinResponse> for Joined {
     type Error = CallError;
 
     fn try_from(wire: v1::JoinResponse) -> Result<Self, CallError> {
-        let cluster = convert::parse_uuid(&wire.cluster_id).ok_or_else(|| {
-            Reject::invalid(format!("cluster id `{}` is not a UUID", wire.cluster_id))
-        })?;
         Ok(Self {
-            cluster: ClusterId(cluster),
+            cluster: convert::cluster_id(&wire.cluster_id)?,
             cluster_name: wire.cluster_name,
             node: NodeId(wire.node_id),
             nodes: wire.nodes.into_iter().map(convert::node_info).collect::<Result<_, _>>()?,

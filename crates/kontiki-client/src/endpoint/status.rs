@@ -152,12 +152,9 @@ impl TryFrom<v1::NodeStatus> for NodeStatus {
 
     fn try_from(wire: v1::NodeStatus) -> Result<Self, CallError> {
         let node = wire.node.ok_or_else(|| Reject::invalid("the status has no node id"))?;
-        let cluster = convert::parse_uuid(&wire.cluster_id).ok_or_else(|| {
-            Reject::invalid(format!("cluster id `{}` is not a UUID", wire.cluster_id))
-        })?;
         Ok(Self {
+            cluster: convert::cluster_id(&wire.cluster_id)?,
             node: convert::node_info(node)?,
-            cluster: ClusterId(cluster),
             cluster_name: wire.cluster_name,
             version: wire.version,
             uptime_ms: wire.uptime_ms,

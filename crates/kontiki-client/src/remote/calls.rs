@@ -134,7 +134,8 @@ impl Endpoint for Remote {
                     );
                 }
                 Read::Count(scan) => {
-                    let message = convert::count_request(route, &level, &scan)?;
+                    let message = convert::scan_request(route, &level, &scan)?;
+                    let message = v1::ScanRequest { count_only: true, ..message };
                     return convert::reply_of_scan(
                         Box::pin(this.scan_page(route.partition, message, timeout)).await?,
                     );

@@ -393,7 +393,7 @@ impl Sender {
             ClusterChange::Join(Join { addr, store, zone, cluster_name, former, level }) => {
                 let message = v1::JoinRequest {
                     addr,
-                    store_id: convert::store_id_text(Some(store)),
+                    store_id: store.to_string(),
                     zone,
                     cluster_name,
                     former_node_id: former.map(|node| node.0),

@@ -17,13 +17,7 @@ pub fn lease_ref_in(space: Space, lease: v1::LeaseRef) -> LeaseRef {
     LeaseRef { id: LeaseId(lease.id), at: space.key(&lease.at) }
 }
 
-/// Converts a lease reference to protobuf. Strips the namespace prefix from `at`, the lease's home
-/// key.
-pub fn lease_ref_to(id: LeaseId, at: &Bytes) -> Result<v1::LeaseRef, Reject> {
-    lease_ref_from(Space::of(at), id, at)
-}
-
-/// Like [`lease_ref_to`], but the home key must be in `space`.
+/// Converts a lease reference to protobuf. Its home key, `at`, must be in `space`.
 pub fn lease_ref_from(space: Space, id: LeaseId, at: &Bytes) -> Result<v1::LeaseRef, Reject> {
     Ok(v1::LeaseRef { id: id.0, at: space.user_key(at)? })
 }

@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 
 use kontiki_types::{
-    CallError, ClockKind, Descriptor, Incarnation, KeyRange, NamespaceId, NodeId, NodeInfo,
-    NodeState, PartitionId, PartitionMap, Reject, Replica, ReplicaId, Role, StoreId, key,
+    CallError, ClockKind, ClusterId, Descriptor, Incarnation, KeyRange, NamespaceId, NodeId,
+    NodeInfo, NodeState, PartitionId, PartitionMap, Reject, Replica, ReplicaId, Role, StoreId, key,
 };
 
 use super::{epoch, epoch_to};
@@ -76,9 +76,10 @@ fn range_text(range: &KeyRange) -> String {
     format!("{} .. {}", bound(&range.start, "start"), bound(&range.end, "end"))
 }
 
-/// Reads a UUID in text form; hyphens may be left out.
-pub fn parse_uuid(text: &str) -> Option<[u8; 16]> {
-    StoreId::parse(text).map(|id| id.0)
+/// Parses a cluster id.
+pub fn cluster_id(text: &str) -> Result<ClusterId, Reject> {
+    ClusterId::parse(text)
+        .ok_or_else(|| Reject::invalid(format!("cluster id `{text}` is not a UUID")))
 }
 
 /// Parses a store id. Empty text means none.
@@ -86,14 +87,9 @@ pub fn store_id(text: &str) -> Result<Option<StoreId>, Reject> {
     if text.is_empty() {
         return Ok(None);
     }
-    let id = parse_uuid(text)
+    let id = StoreId::parse(text)
         .ok_or_else(|| Reject::invalid(format!("store id `{text}` is not a UUID")))?;
-    Ok(Some(StoreId(id)))
-}
-
-/// Formats a store id. Returns an empty string for `None`.
-pub fn store_id_text(id: Option<StoreId>) -> String {
-    id.map(|id| id.to_string()).unwrap_or_default()
+    Ok(Some(id))
 }
 
 /// Converts a node's record from protobuf.
@@ -126,7 +122,7 @@ pub fn node_info_to(node: &NodeInfo) -> v1::NodeInfo {
     };
     v1::NodeInfo {
         node_id: node.id.0,
-        store_id: store_id_text(node.store),
+        store_id: node.store.map(|id| id.to_string()).unwrap_or_default(),
         addr: node.addr.clone(),
         zone: node.zone.clone(),
         starts: node.incarnation.starts,

@@ -24,21 +24,20 @@ mod write;
 
 use bytes::Bytes;
 use kontiki_types::command::Route;
-use kontiki_types::limits::TOKEN_PARTITIONS_MAX;
+use kontiki_types::limits::{TOKEN_PARTITIONS_MAX, at_most};
 use kontiki_types::{
-    ClusterId, Epoch, KeyRange, NodeId, PartitionId, Reject, RequestId, SessionId, Token, Version,
+    ClusterId, Epoch, NodeId, PartitionId, Reject, RequestId, SessionId, Token, Version,
 };
 
 pub use map::{
-    descriptor, descriptor_to, node_info, node_info_to, parse_uuid, partition_map,
-    partitions_response, store_id, store_id_text,
+    cluster_id, descriptor, descriptor_to, node_info, node_info_to, partition_map,
+    partitions_response, store_id,
 };
 pub use read::{
     batch_get_request, batch_get_response, changes_request, changes_response, clock_request,
-    clock_response, count_request, get_request, get_response, read_level, read_of_batch_get,
-    read_of_changes, read_of_clock, read_of_get, read_of_scan, reply_of_batch_get,
-    reply_of_changes, reply_of_clock, reply_of_get, reply_of_scan, row, scan_request,
-    scan_response, user_change, user_row,
+    clock_response, get_request, get_response, read_level, read_of_batch_get, read_of_changes,
+    read_of_clock, read_of_get, read_of_scan, reply_of_batch_get, reply_of_changes, reply_of_clock,
+    reply_of_get, reply_of_scan, scan_request, scan_response, user_change, user_row,
 };
 pub use report::{attach_explanation, explanation};
 pub use space::Space;
@@ -46,7 +45,7 @@ pub use txn::{read_ranges, turn, turn_to, validate_request};
 pub use write::{
     bounds_of_prefix, delete_range_response, delete_response, is_paged, open_session_response,
     put_response, txn_of, txn_request, write_of, write_of_delete, write_of_delete_range,
-    write_of_put, write_reply, write_request, write_response,
+    write_of_put, write_reply, write_response,
 };
 
 use crate::v1;
@@ -76,21 +75,9 @@ pub struct Answerer {
     pub partition: PartitionId,
 }
 
-/// Converts a user key to an internal key by prefixing the `default` namespace. Validation is left
-/// to the `limits` module.
-pub fn internal_key(user: &[u8]) -> Bytes {
-    Space::DEFAULT.key(user)
-}
-
 /// Converts an internal key to a user key that shares its buffer. Fails for a system key.
-pub fn user_key(internal: &Bytes) -> Result<Bytes, Reject> {
+fn user_key(internal: &Bytes) -> Result<Bytes, Reject> {
     Space::of(internal).user_key(internal)
-}
-
-/// Converts an internal range to a user range `(start, end)`, clipped to the namespace of its
-/// start. An empty end means the end of the namespace.
-pub fn user_range(range: &KeyRange) -> Result<(Bytes, Bytes), Reject> {
-    Space::of(&range.start).user_range(range)
 }
 
 /// Converts a route from protobuf.
@@ -141,14 +128,8 @@ fn request_id_to(id: &RequestId) -> v1::RequestId {
 }
 
 /// Converts a read token from protobuf. Fails if it lists too many partitions.
-pub fn token(token: v1::Token) -> Result<Token, Reject> {
-    if token.seen.len() > TOKEN_PARTITIONS_MAX {
-        return Err(Reject::TooLarge {
-            what: "partitions named by a token".into(),
-            actual: token.seen.len() as u64,
-            limit: TOKEN_PARTITIONS_MAX as u64,
-        });
-    }
+fn token(token: v1::Token) -> Result<Token, Reject> {
+    at_most("partitions named by a token", token.seen.len(), TOKEN_PARTITIONS_MAX)?;
     let seen = token
         .seen
         .into_iter()
@@ -191,17 +172,9 @@ pub fn header(from: Answerer, clock: Version, age_ms: u64) -> v1::ResponseHeader
 /// partitions that were read or written.
 pub fn header_with_token(node: NodeId, token: &Token, age_ms: u64) -> v1::ResponseHeader {
     let only = if token.seen.len() == 1 { token.seen.first_key_value() } else { None };
-    let (partition_id, clock) =
-        only.map_or((0, 0), |(partition, version)| (partition.0, version.0));
-    v1::ResponseHeader {
-        node_id: node.0,
-        partition_id,
-        clock,
-        age_ms,
-        token: Some(token_to(token)),
-        namespace_id: 0,
-        settled: false,
-    }
+    let (&partition, &clock) = only.unwrap_or((&PartitionId(0), &Version::ZERO));
+    let from = Answerer { node, partition };
+    v1::ResponseHeader { token: Some(token_to(token)), ..header(from, clock, age_ms) }
 }
 
 /// Creates the error for a response that lacks a required field, which means that the sender is

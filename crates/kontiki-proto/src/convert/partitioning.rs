@@ -87,50 +87,34 @@ impl TryFrom<v1::PartitionSettings> for PartitionSettings {
 
 impl From<ReplicaReport> for v1::ReplicaReport {
     fn from(report: ReplicaReport) -> Self {
-        let ReplicaReport {
-            node,
-            descriptor,
-            has_state,
-            seal,
-            figures,
-            capacity,
-            boundaries,
-            merges_unknown,
-            ..
-        } = report;
-        let seal = seal.map(|Seal { into, index }| v1::Seal {
+        let seal = report.seal.map(|Seal { into, index }| v1::Seal {
             into_partition_id: into.partition.0,
             into_conf: into.epoch.conf,
             into_bounds: into.epoch.bounds,
             index,
         });
 
-        let capacity =
-            capacity.map(|Capacity { millicores, disk_bytes, disk_free_bytes, .. }| v1::Capacity {
-                millicores,
-                disk_bytes,
-                disk_free_bytes,
-            });
+        let capacity = report.capacity.map(|capacity| v1::Capacity {
+            millicores: capacity.millicores,
+            disk_bytes: capacity.disk_bytes,
+            disk_free_bytes: capacity.disk_free_bytes,
+        });
+        let boundary = |(key, reason): (_, BoundaryReason)| v1::Boundary {
+            key,
+            reason: reason.name().to_owned(),
+        };
 
-        let boundaries = boundaries
-            .into_iter()
-            .map(|(key, reason)| v1::Boundary { key, reason: reason.name().to_owned() })
-            .collect();
-        let descriptor = Some(descriptor_to(&descriptor));
-        let figures = figures.map(Into::into);
-        let checked_ms = report.checked_ms;
-        let finding = report.finding.map(Into::into);
         Self {
-            node_id: node.0,
-            descriptor,
-            has_state,
+            node_id: report.node.0,
+            descriptor: Some(descriptor_to(&report.descriptor)),
+            has_state: report.has_state,
             seal,
-            figures,
+            figures: report.figures.map(Into::into),
             capacity,
-            boundaries,
-            merges_unknown,
-            checked_ms,
-            finding,
+            boundaries: report.boundaries.into_iter().map(boundary).collect(),
+            merges_unknown: report.merges_unknown,
+            checked_ms: report.checked_ms,
+            finding: report.finding.map(Into::into),
             is_requested_leader: report.is_requested_leader,
         }
     }
@@ -175,41 +159,30 @@ impl TryFrom<v1::ReplicaReport> for ReplicaReport {
 
 impl From<Figures> for v1::Figures {
     fn from(all: Figures) -> Self {
-        let Figures { size_bytes, size_cut, load_us, peak_load_us, hot, writes_at_end, .. } = all;
-        let Figures { stored_bytes, apply_us, peak_apply_us, lease_percent, lease_cut, .. } = all;
-        let Figures {
-            stored_cut,
-            calls_us,
-            peak_calls_us,
-            calls_cut,
-            left_calls_us,
-            is_size_unverified,
-            ..
-        } = all;
-        let (hot, left_load_us) = match hot {
+        let (hot, left_load_us) = match all.hot {
             None => (None, 0),
             Some(Hot::Cut { at, left_load_us }) => (Some(figures::Hot::HotCut(at)), left_load_us),
             Some(Hot::Key(key)) => (Some(figures::Hot::HotKey(key)), 0),
         };
         Self {
-            size_bytes,
-            size_cut,
-            load_us,
-            peak_load_us,
+            size_bytes: all.size_bytes,
+            size_cut: all.size_cut,
+            load_us: all.load_us,
+            peak_load_us: all.peak_load_us,
             hot,
             left_load_us,
-            writes_at_end,
-            stored_bytes,
-            apply_us,
-            peak_apply_us,
-            lease_percent,
-            lease_cut,
-            stored_cut,
-            calls_us,
-            peak_calls_us,
-            calls_cut,
-            left_calls_us,
-            is_size_unverified,
+            writes_at_end: all.writes_at_end,
+            stored_bytes: all.stored_bytes,
+            apply_us: all.apply_us,
+            peak_apply_us: all.peak_apply_us,
+            lease_percent: all.lease_percent,
+            lease_cut: all.lease_cut,
+            stored_cut: all.stored_cut,
+            calls_us: all.calls_us,
+            peak_calls_us: all.peak_calls_us,
+            calls_cut: all.calls_cut,
+            left_calls_us: all.left_calls_us,
+            is_size_unverified: all.is_size_unverified,
         }
     }
 }

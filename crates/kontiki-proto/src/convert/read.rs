@@ -33,11 +33,6 @@ pub(crate) fn read_level_to(level: &ReadLevel) -> Option<v1::ReadLevel> {
     Some(v1::ReadLevel { level: Some(level) })
 }
 
-/// Converts a row in the `default` namespace from protobuf. The result has an internal key.
-pub fn row(row: v1::Row) -> Row {
-    row_in(Space::DEFAULT, row)
-}
-
 fn row_in(space: Space, row: v1::Row) -> Row {
     Row { key: space.key(&row.key), value: row.value, version: Version(row.version) }
 }
@@ -83,16 +78,13 @@ pub fn read_of_batch_get(request: v1::BatchGetRequest) -> Result<Asked<(ReadLeve
 /// request's `limit`, capped at the page size.
 pub fn read_of_scan(request: v1::ScanRequest) -> Result<Asked<(ReadLevel, Read)>, Reject> {
     let space = Space::named(request.namespace_id);
-    let (start, end) =
-        match (request.prefix.is_empty(), request.start.is_empty() && request.end.is_empty()) {
-            (true, _) => (request.start, request.end),
-            (false, true) => (request.prefix.clone(), key::prefix_end(&request.prefix)),
-            (false, false) => {
-                return Err(Reject::invalid(
-                    "both a prefix and a start or end are given; use one of them",
-                ));
-            }
-        };
+    let (start, end) = if request.prefix.is_empty() {
+        (request.start, request.end)
+    } else if request.start.is_empty() && request.end.is_empty() {
+        (request.prefix.clone(), key::prefix_end(&request.prefix))
+    } else {
+        return Err(Reject::invalid("both a prefix and a start or end are given; use one of them"));
+    };
     let rows_max = match request.limit {
         0 => SCAN_ROWS_MAX,
         limit if request.route.is_none() => limit.min(u64::from(SCAN_ROWS_MAX)) as u32,
@@ -166,15 +158,6 @@ pub fn scan_request(
         namespace: String::new(),
         namespace_id: space.field(),
     })
-}
-
-/// Builds the `Scan` request for the number of rows on one page.
-pub fn count_request(
-    route: Route,
-    level: &ReadLevel,
-    scan: &Scan,
-) -> Result<v1::ScanRequest, Reject> {
-    Ok(v1::ScanRequest { count_only: true, ..scan_request(route, level, scan)? })
 }
 
 /// Converts and validates a `Changes` request. A request routed to one partition asks for one page.

@@ -7,9 +7,9 @@ use kontiki_types::limits::{
 use kontiki_types::partition::initial_partitions;
 use kontiki_types::read::{ReadData, Scan};
 use kontiki_types::{
-    ClockKind, Condition, Descriptor, Incarnation, NamespaceId, NodeInfo, NodeState, Op, OpResult,
-    PartitionMap, Read, ReadLevel, ReadReply, Replica, ReplicaId, Role, Row, StoreId, Write,
-    WriteReply, key,
+    ClockKind, Condition, Descriptor, Incarnation, KeyRange, NamespaceId, NodeInfo, NodeState, Op,
+    OpResult, PartitionMap, Read, ReadLevel, ReadReply, Replica, ReplicaId, Role, Row, StoreId,
+    Write, WriteReply, key,
 };
 use proptest::collection::vec;
 use proptest::option;
@@ -17,6 +17,10 @@ use proptest::prelude::*;
 use prost::Message;
 
 use super::*;
+
+fn internal_key(user: &[u8]) -> Bytes {
+    Space::DEFAULT.key(user)
+}
 
 fn over_the_wire<M: Message + Default>(message: &M) -> M {
     M::decode(message.encode_to_vec().as_slice()).expect("its own bytes")
@@ -107,7 +111,8 @@ const FROM: Answerer = Answerer { node: NodeId(3), partition: PartitionId(9) };
 proptest! {
     #[test]
     fn writes_come_back((route, write) in write()) {
-        let wire = over_the_wire(&write_request(route, &write).expect("default namespace"));
+        let wire = txn_request(route, &write.clone().into()).expect("default namespace");
+        let wire = over_the_wire(&wire);
         let asked = write_of(wire).expect("within the limits");
         prop_assert_eq!(asked.route, Some(route));
         prop_assert_eq!(asked.body, write);
@@ -161,9 +166,8 @@ proptest! {
             &scan_request(route, &level, &scan).expect("default namespace"),
         ));
         prop_assert_eq!(page.expect("fine").body, (level.clone(), Read::Scan(scan.clone())));
-        let count = read_of_scan(over_the_wire(
-            &count_request(route, &level, &scan).expect("default namespace"),
-        ));
+        let wire = scan_request(route, &level, &scan).expect("default namespace");
+        let count = read_of_scan(over_the_wire(&v1::ScanRequest { count_only: true, ..wire }));
         prop_assert_eq!(count.expect("fine").body, (level.clone(), Read::Count(scan)));
         let clock = read_of_clock(&over_the_wire(&clock_request(route, &level, Version::ZERO)));
         prop_assert_eq!(clock.expect("fine").body, (level, Read::Clock));
@@ -235,9 +239,9 @@ proptest! {
     ) {
         let mut ops = vec![Op::Delete { key: internal_key(b"k") }; count];
         ops[0] = Op::Put { key: internal_key(&vec![1; key]), value: vec![1; value].into() };
-        let wire = write_request(
+        let wire = txn_request(
             route,
-            &Write { epoch: route.epoch, request: None, conditions: vec![], ops },
+            &Write { epoch: route.epoch, request: None, conditions: vec![], ops }.into(),
         )
         .expect("default namespace");
         prop_assert_eq!(
@@ -284,7 +288,8 @@ proptest! {
 
     #[test]
     fn uuids_come_back(id: [u8; 16]) {
-        prop_assert_eq!(parse_uuid(&StoreId(id).to_string()), Some(id));
+        prop_assert_eq!(store_id(&StoreId(id).to_string()), Ok(Some(StoreId(id))));
+        prop_assert_eq!(cluster_id(&ClusterId(id).to_string()), Ok(ClusterId(id)));
     }
 }
 
@@ -331,6 +336,7 @@ fn keys_of_the_system_or_of_two_namespaces_have_no_place_on_the_wire() {
 
 #[test]
 fn a_partition_that_reaches_beyond_the_namespace_is_cut_to_it() {
+    let user_range = |range: &KeyRange| Space::of(&range.start).user_range(range);
     assert_eq!(user_range(&KeyRange::all()), Ok((Bytes::new(), Bytes::new())));
     let tail = KeyRange::new(internal_key(b"m"), Bytes::new());
     assert_eq!(user_range(&tail), Ok((Bytes::from_static(b"m"), Bytes::new())));

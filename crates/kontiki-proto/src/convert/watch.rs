@@ -22,15 +22,13 @@ pub fn bounds(create: &v1::CreateWatch) -> Result<(Bytes, Bytes), Reject> {
 
 /// The filters of a watch.
 pub fn filters(create: &v1::CreateWatch) -> Filters {
-    let v1::CreateWatch {
-        keys_only,
-        without_puts,
-        without_deletes,
-        with_previous,
-        newest_only,
-        ..
-    } = *create;
-    Filters { keys_only, without_puts, without_deletes, with_previous, newest_only }
+    Filters {
+        keys_only: create.keys_only,
+        without_puts: create.without_puts,
+        without_deletes: create.without_deletes,
+        with_previous: create.with_previous,
+        newest_only: create.newest_only,
+    }
 }
 
 /// Converts a request to watch one partition into a subscription. `here` is the id of the cluster

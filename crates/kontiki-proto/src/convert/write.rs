@@ -13,8 +13,8 @@ use kontiki_types::{
 
 use super::lease::{lease_ref_from, lease_ref_in, life, life_to};
 use super::{
-    Answerer, Asked, Space, header, missing, request_id, request_id_to, route_to, session_to,
-    user_key,
+    Answerer, Asked, Space, header, missing, request_id, request_id_to, route_from, route_to,
+    session_to, user_key,
 };
 use crate::v1;
 
@@ -24,13 +24,8 @@ fn checked(
     conditions: Vec<Condition<Bytes>>,
     ops: Vec<Op<Bytes>>,
 ) -> Result<Asked<Write<Bytes>>, Reject> {
-    let mut asked = Asked::new(
-        route,
-        Write { epoch: Epoch::default(), request: request_id(request)?, conditions, ops },
-    );
-    if let Some(route) = &asked.route {
-        asked.body.epoch = route.epoch;
-    }
+    let epoch = route.map_or_else(Epoch::default, |route| route_from(route).epoch);
+    let asked = Asked::new(route, Write { epoch, request: request_id(request)?, conditions, ops });
     limits::check_write(&asked.body)?;
     Ok(asked)
 }
@@ -239,52 +234,24 @@ fn op(space: Space, at: usize, op: v1::Op) -> Result<Op<Bytes>, Reject> {
 }
 
 /// Builds the request for a write. Values are shared, not copied.
-pub fn write_request(route: Route, write: &Write<Bytes>) -> Result<v1::WriteRequest, Reject> {
-    request_in(
-        Space::of_first(
-            write.ops.iter().map(Op::key).chain(write.conditions.iter().map(Condition::key)),
-        ),
-        route,
-        write,
-    )
-}
-
-fn request_in(
-    space: Space,
-    route: Route,
-    write: &Write<Bytes>,
-) -> Result<v1::WriteRequest, Reject> {
-    Ok(v1::WriteRequest {
-        conditions: write
-            .conditions
-            .iter()
-            .map(|condition| condition_to(space, condition))
-            .collect::<Result<_, _>>()?,
-        ops: write.ops.iter().map(|op| op_to(space, op)).collect::<Result<_, _>>()?,
-        request_id: write.request.as_ref().map(request_id_to),
+pub fn txn_request(route: Route, txn: &Txn) -> Result<v1::WriteRequest, Reject> {
+    let space = Space::named(txn.namespace().0);
+    let ops_to = |ops: &[Op<Bytes>]| -> Result<Vec<v1::Op>, Reject> {
+        ops.iter().map(|op| op_to(space, op)).collect()
+    };
+    let otherwise = txn.otherwise.as_deref().map(ops_to).transpose()?;
+    let conditions = txn.write.conditions.iter().map(|condition| condition_to(space, condition));
+    let mut request = v1::WriteRequest {
+        conditions: conditions.collect::<Result<_, _>>()?,
+        ops: ops_to(&txn.write.ops)?,
+        request_id: txn.write.request.as_ref().map(request_id_to),
         route: Some(route_to(route)),
-        else_branch: None,
-        after_version: 0,
+        else_branch: otherwise.map(|ops| v1::ElseBranch { ops }),
+        after_version: txn.after.0,
         participant_ids: Vec::new(),
         client_level: kontiki_types::Level::NEWEST.into(),
         namespace: String::new(),
         namespace_id: space.field(),
-    })
-}
-
-/// Like [`write_request`], for a transaction.
-pub fn txn_request(route: Route, txn: &Txn) -> Result<v1::WriteRequest, Reject> {
-    let space = Space::named(txn.namespace().0);
-    let otherwise = txn
-        .otherwise
-        .as_ref()
-        .map(|ops| ops.iter().map(|op| op_to(space, op)).collect())
-        .transpose()?;
-    let else_branch = otherwise.map(|ops| v1::ElseBranch { ops });
-    let mut request = v1::WriteRequest {
-        else_branch,
-        after_version: txn.after.0,
-        ..request_in(space, route, &txn.write)?
     };
     if let [v1::Op { op: Some(v1::op::Op::DeleteRange(range)) }] = &mut request.ops[..] {
         range.paged = txn.is_page();

@@ -5,7 +5,7 @@ use std::io;
 
 use kontiki_types::{
     Ambiguous, Bytes, CallError, ClusterId, Denial, Fault, NamespaceId, NodeId, PartitionId,
-    Reject, Retry, SessionId, Version, key,
+    Reject, Retry, Version, key,
 };
 
 use super::{Keys, clip};
@@ -146,11 +146,7 @@ fn encode_fault(fault: &Fault) -> Detail {
 /// Converts a detail to an error. Returns `None` if it is incomplete, or if a newer sender used a
 /// kind of error that is unknown here.
 pub(super) fn decode(detail: v1::ErrorDetail) -> Option<CallError> {
-    let detail = match decode_reject(detail.detail?) {
-        Ok(reject) => return Some(reject?.into()),
-        Err(other) => other,
-    };
-    Some(match detail {
+    Some(match detail.detail? {
         Detail::NotLeader(wire) => {
             let leader = wire.leader_node_id.map(NodeId);
             Retry::NotLeader { partition: PartitionId(wire.partition_id), leader }.into()
@@ -180,57 +176,41 @@ pub(super) fn decode(detail: v1::ErrorDetail) -> Option<CallError> {
             Fault::Format { place: wire.place, found, known, advice: wire.advice }.into()
         }
         Detail::FaultInvariant(wire) => Fault::Invariant(wire.message).into(),
-        // `decode_reject` has handled all other kinds.
-        _ => return None,
-    })
-}
-
-/// Decodes a detail that is a `Reject`. Returns `Ok(None)` if it is incomplete, and returns the
-/// detail itself as `Err` if it is of another kind.
-fn decode_reject(detail: Detail) -> Result<Option<Reject>, Detail> {
-    let of = |wire: Option<v1::Session>| -> Option<SessionId> { session(wire).ok() };
-    Ok(Some(match detail {
-        Detail::ConditionFailed(wire) => Reject::ConditionFailed {
-            index: wire.index,
-            key: key_from(wire.key),
-            version: wire.version.map(Version),
-        },
-        Detail::TooLarge(v1::TooLarge { what, actual, limit }) => {
-            Reject::TooLarge { what, actual, limit }
+        Detail::ConditionFailed(v1::ConditionFailed { index, key, version }) => {
+            let version = version.map(Version);
+            Reject::ConditionFailed { index, key: key_from(key), version }.into()
         }
-        Detail::Invalid(wire) => Reject::Invalid { reason: wire.reason },
-        Detail::CrossPartition(wire) => Reject::CrossPartition {
+        Detail::TooLarge(v1::TooLarge { what, actual, limit }) => {
+            Reject::TooLarge { what, actual, limit }.into()
+        }
+        Detail::Invalid(wire) => Reject::invalid(wire.reason).into(),
+        Detail::CrossPartition(wire) => CallError::Reject(Reject::CrossPartition {
             key_a: key_from(wire.key_a),
             first: PartitionId(wire.first_partition_id),
             key_b: key_from(wire.key_b),
             second: PartitionId(wire.second_partition_id),
-        },
-        Detail::SessionExpired(wire) => {
-            let Some(session) = of(wire.session) else { return Ok(None) };
-            Reject::SessionExpired { session, sequence: wire.sequence }
+        }),
+        Detail::SessionExpired(v1::SessionExpired { session: id, sequence }) => {
+            Reject::SessionExpired { session: session(id).ok()?, sequence }.into()
         }
-        Detail::SessionConflict(wire) => {
-            let Some(session) = of(wire.session) else { return Ok(None) };
-            Reject::SessionConflict { session, sequence: wire.sequence }
+        Detail::SessionConflict(v1::SessionConflict { session: id, sequence }) => {
+            Reject::SessionConflict { session: session(id).ok()?, sequence }.into()
         }
-        Detail::StaleEpoch(wire) => Reject::StaleEpoch {
+        Detail::StaleEpoch(wire) => CallError::Reject(Reject::StaleEpoch {
             partition: PartitionId(wire.partition_id),
             descriptors: wire.descriptors.into_iter().map(descriptor).collect(),
-        },
-        Detail::VersionTooOld(wire) => {
-            Reject::VersionTooOld { version: Version(wire.version), oldest: Version(wire.oldest) }
+        }),
+        Detail::VersionTooOld(v1::VersionTooOld { version, oldest }) => {
+            Reject::VersionTooOld { version: Version(version), oldest: Version(oldest) }.into()
         }
-        Detail::VersionInFuture(wire) => {
-            Reject::VersionInFuture { version: Version(wire.version), newest: Version(wire.newest) }
+        Detail::VersionInFuture(v1::VersionInFuture { version, newest }) => {
+            Reject::VersionInFuture { version: Version(version), newest: Version(newest) }.into()
         }
-        Detail::OtherCluster(wire) => {
-            let ids =
-                (ClusterId::parse(&wire.asked_cluster_id), ClusterId::parse(&wire.here_cluster_id));
-            let (Some(asked), Some(here)) = ids else { return Ok(None) };
-            Reject::OtherCluster { asked, here }
-        }
-        other => return Err(other),
-    }))
+        Detail::OtherCluster(wire) => CallError::Reject(Reject::OtherCluster {
+            asked: ClusterId::parse(&wire.asked_cluster_id)?,
+            here: ClusterId::parse(&wire.here_cluster_id)?,
+        }),
+    })
 }
 
 /// Drops the parts that may be large: keys, partition descriptors and the tails of long texts. The
