@@ -68,8 +68,8 @@ use self::rpc::Rpc;
 use crate::dial::{Dial, rotated, secured};
 use crate::endpoint::request::TypedRequest;
 use crate::options::ClientOptions;
-use crate::remote::{KnownCluster, Remote, Unusable};
-use crate::router::peers::{Connect, Peers};
+use crate::remote::{KnownCluster, Remote};
+use crate::router::peers::Peers;
 use crate::router::{Call, Recent, Router};
 
 /// The result of a call, together with the partition versions that the call observed.
@@ -214,22 +214,20 @@ impl Client {
         label: Bytes,
         cluster: Option<ClusterId>,
     ) -> Self {
+        let (known, kept) = (KnownCluster::is(cluster), options.clone());
+        let open =
+            move |addr: &str, dial| Remote::of_client(addr, dial, &kept, known.clone(), None);
+        let connect = {
+            let (open, dial) = (open.clone(), dial.clone());
+            move |addr: &str| open(addr, dial.clone())
+        };
+        let dial = dial.clone();
+        let reconnect = move |addr: &str, first| open(addr, rotated(dial.clone(), first));
+
         let shared = Arc::new_cyclic(|client| {
-            let known = KnownCluster::is(cluster);
-            let known = move |remote: Remote| remote.of(known.clone());
-            let (dial, kept) = (dial.clone(), options.clone());
-            let connect = with_map_updates(
-                client.clone(),
-                remotes(dial.clone(), options.clone(), known.clone()),
-            );
-            let reconnect = move |addr: &str, first: usize| {
-                remotes(rotated(dial.clone(), first), kept.clone(), known.clone())(addr)
-            };
-            Shared::new(
-                Peers::new(None, seeds.to_vec(), connect).with_spares(Box::new(reconnect)),
-                options,
-                label,
-            )
+            let connect = with_map_updates(client.clone(), Box::new(connect));
+            let peers = Peers::new(None, seeds.to_vec(), connect).with_spares(Box::new(reconnect));
+            Shared::new(peers, options, label)
         });
         Self::over(shared, options)
     }
@@ -243,7 +241,7 @@ impl Client {
     pub(crate) fn new(
         local: Option<(NodeId, Arc<dyn crate::endpoint::Endpoint>)>,
         seeds: Vec<String>,
-        connect: Connect,
+        connect: crate::router::peers::Connect,
         options: &ClientOptions,
     ) -> Self {
         Self::over(
@@ -354,17 +352,6 @@ impl Client {
 
 fn members(map: &PartitionMap) -> impl Iterator<Item = NodeId> {
     map.nodes.iter().filter(|node| node.state.is_member()).map(|node| node.id)
-}
-
-fn remotes(
-    dial: Arc<dyn Dial>,
-    options: ClientOptions,
-    bind: impl Fn(Remote) -> Remote + Send + Sync + 'static,
-) -> Connect {
-    Box::new(move |addr| match Remote::over(addr, Arc::clone(&dial), &options) {
-        Ok(remote) => Arc::new(bind(remote)),
-        Err(error) => Arc::new(Unusable(error)),
-    })
 }
 
 /// The cluster id and the partition map.

@@ -14,7 +14,6 @@ mod observe;
 mod pipeline;
 mod requests;
 mod silence;
-mod unusable;
 mod watch;
 mod wrong_server;
 
@@ -49,7 +48,6 @@ use self::breaker::{Breaker, Outcome};
 use self::large_reads::LargeReads;
 use self::pipeline::{CallContext, CallStream, Pipeline, SMALL_BYTES_MAX, Submitted, partition_of};
 use self::silence::Silence;
-pub(crate) use self::unusable::Unusable;
 use self::wrong_server::Greeting;
 use crate::dial::activity::{Activity, unless_stalled};
 use crate::dial::connector::Connector;
@@ -83,11 +81,7 @@ impl KnownCluster {
 
     /// Creates a value that is already set if `cluster` is given.
     pub(crate) fn is(cluster: Option<ClusterId>) -> Self {
-        let known = Self::default();
-        if let Some(cluster) = cluster {
-            let _ = known.0.set(cluster);
-        }
-        known
+        Self(Arc::new(cluster.map_or_else(OnceLock::new, OnceLock::from)))
     }
 
     fn learn(&self, metadata: &MetadataMap) {
@@ -186,7 +180,6 @@ impl Node {
             kv: KvClient::new(channel.clone())
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(MESSAGE_BYTES_MAX),
-
             channel,
             pipeline: Pipeline::default(),
             bulk_pipeline: Pipeline::default(),
@@ -212,11 +205,8 @@ impl Remote {
         dial: Arc<dyn Dial>,
         options: &ClientOptions,
     ) -> Result<Self, CallError> {
-        Self::over(
-            addr,
-            secured(dial, options).map_err(|error| Reject::invalid(error.message()))?,
-            options,
-        )
+        let dial = secured(dial, options).map_err(|error| Reject::invalid(error.message()))?;
+        Self::over(addr, dial, options)
     }
 
     /// Like [`Remote::new`], but for a `dial` that already applies the credentials.
@@ -225,19 +215,31 @@ impl Remote {
         dial: Arc<dyn Dial>,
         options: &ClientOptions,
     ) -> Result<Self, CallError> {
-        let addr = host_and_port(addr, options)?;
-        let uri: Uri = format!("http://{addr}").parse().map_err(|error| {
-            Reject::invalid(format!(
-                "address `{addr}` is not host:port ({error}); give it as 10.0.0.7:7601"
-            ))
-        })?;
-        if uri.port().is_none() {
-            return Err(Reject::invalid(format!(
-                "address `{addr}` has no port; give it as host:port, such as 10.0.0.7:7601"
-            ))
-            .into());
-        }
+        let (addr, uri) = parse_address(addr, options)?;
+        Ok(Self::at(addr, uri, dial, options))
+    }
 
+    /// Creates an endpoint that shares the cluster id with the others of its client. If the address
+    /// is invalid, every call fails with the reason.
+    pub(crate) fn of_client(
+        addr: &str,
+        dial: Arc<dyn Dial>,
+        options: &ClientOptions,
+        known: KnownCluster,
+        local: Option<Arc<dyn Endpoint>>,
+    ) -> Arc<dyn Endpoint> {
+        let remote = Self::over(addr, Arc::clone(&dial), options).unwrap_or_else(|error| {
+            let remote = Self::at(addr, Uri::from_static("http://invalid"), dial, options);
+            remote.node.breaker.lock().open_for_good();
+            *remote.node.unreached.lock() = Some(error);
+            // The router would avoid a silent node, and so never report the reason.
+            remote.node.last.note(Outcome::Reached);
+            remote
+        });
+        Arc::new(Self { known, local, ..remote })
+    }
+
+    fn at(addr: &str, uri: Uri, dial: Arc<dyn Dial>, options: &ClientOptions) -> Self {
         let activity = Arc::<Activity>::default();
         let greeting = Greeting::default();
         activity.enable_reports();
@@ -272,23 +274,14 @@ impl Remote {
         let node = Arc::new(node);
         let known = KnownCluster::default();
         let on_behalf = Bytes::new();
-        Ok(Self { node, known, on_behalf, deadline: None, allows_follower: false, local: None })
-    }
-
-    /// Makes this endpoint share the known cluster id with other endpoints.
-    pub(crate) fn of(self, known: KnownCluster) -> Self {
-        Self { known, ..self }
-    }
-
-    pub(crate) fn beside(self, local: Arc<dyn Endpoint>) -> Self {
-        Self { local: Some(local), ..self }
+        Self { node, known, on_behalf, deadline: None, allows_follower: false, local: None }
     }
 
     /// Binds this endpoint to `cluster`. A node of another cluster at the same address then rejects
     /// every call.
     #[must_use]
     pub fn in_cluster(self, cluster: ClusterId) -> Self {
-        self.of(KnownCluster::is(Some(cluster)))
+        Self { known: KnownCluster::is(Some(cluster)), ..self }
     }
 
     /// Lets calls exceed their timeouts while data is being transferred, but never run past
@@ -554,8 +547,8 @@ fn time_left(timeout: Duration, until: Instant) -> Duration {
     timeout.min(until.saturating_duration_since(Instant::now()))
 }
 
-/// Extracts `host:port` from an address, which may be written as a URL.
-fn host_and_port<'a>(addr: &'a str, options: &ClientOptions) -> Result<&'a str, Reject> {
+/// Extracts `host:port` from an address, which may be written as a URL, and builds its URI.
+fn parse_address<'a>(addr: &'a str, options: &ClientOptions) -> Result<(&'a str, Uri), Reject> {
     let plain = match address::of_https(addr) {
         Some(_) if options.credentials().is_empty() => {
             return Err(Reject::invalid(format!(
@@ -571,7 +564,18 @@ fn host_and_port<'a>(addr: &'a str, options: &ClientOptions) -> Result<&'a str, 
             "address `{addr}` is not host:port; give it as 10.0.0.7:7601"
         )));
     }
-    Ok(plain)
+
+    let uri: Uri = format!("http://{plain}").parse().map_err(|error| {
+        Reject::invalid(format!(
+            "address `{plain}` is not host:port ({error}); give it as 10.0.0.7:7601"
+        ))
+    })?;
+    if uri.port().is_none() {
+        return Err(Reject::invalid(format!(
+            "address `{plain}` has no port; give it as host:port, such as 10.0.0.7:7601"
+        )));
+    }
+    Ok((plain, uri))
 }
 
 /// Derives the node's reachability from a gRPC status. An error sent by the node counts as a

@@ -19,7 +19,7 @@ use kontiki_types::{
 
 use super::access::AccessChanged;
 use super::keys::user;
-use super::{Client, Seen, Shared, remotes};
+use super::{Client, Seen, Shared};
 use crate::dial::Dial;
 use crate::endpoint::Endpoint;
 use crate::endpoint::cluster_change::{ClusterChange, Join, Joined};
@@ -52,11 +52,13 @@ pub fn embedded_client(
     let options = if options.check().is_ok() { options } else { ClientOptions::default() };
     // The cluster id is looked up for each new connection. A node of a new cluster learns the
     // id only after it starts, but before its partition map has the addresses of other nodes.
-    let own = Arc::clone(&local);
-    let known =
-        move |remote: Remote| remote.of(KnownCluster::is(own.cluster())).beside(own.clone());
+    let (own, kept) = (Arc::clone(&local), options.clone());
     let label = dial.process_label().into();
-    let peers = Peers::new(Some((node, local)), Vec::new(), remotes(dial, options.clone(), known));
+    let connect = move |addr: &str| {
+        let known = KnownCluster::is(own.cluster());
+        Remote::of_client(addr, dial.clone(), &kept, known, Some(own.clone()))
+    };
+    let peers = Peers::new(Some((node, local)), Vec::new(), Box::new(connect));
     Client::over(Arc::new(Shared::new(peers, &options, label)), &options)
 }
 

@@ -21,6 +21,7 @@ enum State {
     Closed { failures: u32 },
     Open { until: Instant },
     Probing { since: Instant },
+    OpenForGood,
 }
 
 /// What an attempt showed about the node's reachability.
@@ -49,9 +50,14 @@ impl Breaker {
         Self { state: State::Closed { failures: 0 }, failures_max: failures_max.max(1), open }
     }
 
-    /// A new, closed breaker with the same settings.
-    pub(crate) fn another(&self) -> Self {
-        Self::new(self.failures_max, self.open)
+    /// Returns a new, closed breaker with the same settings, unless this one is open for good.
+    pub(crate) fn another(&self) -> Option<Self> {
+        (self.state != State::OpenForGood).then(|| Self::new(self.failures_max, self.open))
+    }
+
+    /// Admits no more attempts.
+    pub(crate) fn open_for_good(&mut self) {
+        self.state = State::OpenForGood;
     }
 
     /// Whether [`Breaker::admit`] would admit an attempt.
@@ -62,6 +68,7 @@ impl Breaker {
             // A probe whose task was dropped with its runtime never reports back, so another probe
             // is admitted after a while.
             State::Probing { since } => now >= since + self.open * 4,
+            State::OpenForGood => false,
         }
     }
 

@@ -308,17 +308,12 @@ impl Remote {
         if this.behind.is_some() {
             return None;
         }
+        let breaker = this.breaker.lock().another()?;
         let through = || {
             let addr = format!("{node} through {}", this.addr).into();
             let silence = Silence::new(this.silence.activity.clone(), this.silence.lasts_max);
-            Arc::new(Node::new(
-                addr,
-                Some(node),
-                this.channel.clone(),
-                this.breaker.lock().another(),
-                silence,
-                this.home.clone(),
-            ))
+            let (channel, home) = (this.channel.clone(), this.home.clone());
+            Arc::new(Node::new(addr, Some(node), channel, breaker, silence, home))
         };
         Some(this.onward.lock().entry(node).or_insert_with(through).clone())
     }

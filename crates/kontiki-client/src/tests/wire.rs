@@ -634,6 +634,21 @@ async fn what_was_never_sent_is_not_in_doubt_and_the_breaker_saves_the_dials() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_invalid_address_fails_every_call_with_the_reason_and_forwards_none() {
+    let pipes = Pipes::new(&Cluster::new(&[]));
+    let remote = Remote::of_client("node-1", pipes.dial(), &options(), Default::default(), None);
+    for _ in 0..2 {
+        let error = remote.send(GetMap, TIME).await.expect_err("no port");
+        assert!(matches!(error, CallError::Reject(Reject::Invalid { .. })), "{error}");
+        assert!(error.to_string().contains("`node-1` has no port"), "{error}");
+        tokio::time::advance(Duration::from_secs(60)).await;
+    }
+    assert!(!remote.is_reachable());
+    assert!(remote.variant(crate::endpoint::Variant::Toward(NodeId(2))).is_none());
+    assert_eq!(pipes.dialed.load(Ordering::SeqCst), 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn silence_and_broken_connections_leave_a_write_in_doubt_and_a_read_not() {
     let cluster = Cluster::new(&[]);
     let pipes = Pipes::new(&cluster);
