@@ -58,6 +58,7 @@ use tracing::debug;
 
 pub(crate) use call::Call;
 pub(crate) use confirmed::Confirmed;
+pub(crate) use locate::moved;
 pub(crate) use new_watches::EarlyWrites;
 pub(crate) use read::Served;
 pub(crate) use recent::Recent;
@@ -148,14 +149,10 @@ enum Location<R> {
     Across(Reject),
 }
 
-impl Location<()> {
-    /// Attaches the request to send.
-    fn with<R>(self, asked: R) -> Location<R> {
-        match self {
-            Self::At(at, ()) => Location::At(at, asked),
-            Self::Nowhere => Location::Nowhere,
-            Self::Across(reject) => Location::Across(reject),
-        }
+impl<R> Location<R> {
+    /// The location of a request for the partition at this index, if the map has one.
+    fn of(at: Option<usize>, asked: R) -> Self {
+        at.map_or(Self::Nowhere, |at| Self::At(at, asked))
     }
 }
 
@@ -171,6 +168,12 @@ pub(crate) enum Failure {
 impl From<CallError> for Failure {
     fn from(error: CallError) -> Self {
         Self::Call(error)
+    }
+}
+
+impl From<Failure> for CallError {
+    fn from(failure: Failure) -> Self {
+        failure.into_call()
     }
 }
 
@@ -281,43 +284,27 @@ impl Router {
     ) -> Result<(Target, R), Failure> {
         loop {
             let view = self.view();
-            let (at, asked) = match place(&view.map) {
-                Location::At(at, asked) => (at, asked),
+            let why = match place(&view.map) {
                 Location::Across(reject) => return Err(Failure::Across(reject)),
-                Location::Nowhere => {
-                    Box::pin(self.refresh_and_pause(
-                        call,
-                        view.generation,
-                        "the map has no partition for the key yet",
-                    ))
-                    .await?;
+                Location::Nowhere => "the map has no partition for the key yet",
+                Location::At(..) if view.map.level < Level::OLDEST && !call.works_below_floor => {
+                    Box::pin(self.await_floor(call)).await?;
                     continue;
                 }
+                Location::At(at, asked) => {
+                    let descriptor = &view.map.partitions[at];
+                    let way = self.choose(&view.map, descriptor, aim, call);
+                    if let Some((node, endpoint, is_relayed)) = way {
+                        let endpoint = call.through(endpoint)?;
+                        let (partition, route) = (descriptor.id, descriptor.route());
+                        let target =
+                            Target { at, partition, route, node, endpoint, is_relayed, view };
+                        return Ok((target, asked));
+                    }
+                    "the map has no address for any replica of the partition"
+                }
             };
-
-            if view.map.level < Level::OLDEST && !call.works_below_floor {
-                Box::pin(self.await_floor(call)).await?;
-                continue;
-            }
-
-            let descriptor = &view.map.partitions[at];
-            let Some((node, endpoint, is_relayed)) = self.choose(&view.map, descriptor, aim, call)
-            else {
-                Box::pin(self.refresh_and_pause(
-                    call,
-                    view.generation,
-                    "the map has no address for any replica of the partition",
-                ))
-                .await?;
-                continue;
-            };
-
-            let endpoint = call.through(endpoint)?;
-            let route = descriptor.route();
-            return Ok((
-                Target { at, partition: descriptor.id, route, node, endpoint, is_relayed, view },
-                asked,
-            ));
+            Box::pin(self.refresh_and_pause(call, view.generation, why)).await?;
         }
     }
 

@@ -20,7 +20,6 @@ use kontiki_types::{CallError, Error, KeyRange, ReadLevel, Reject, Token, Versio
 use super::Client;
 use super::key::copied;
 use super::keys::user;
-use crate::router::Failure;
 
 /// A builder that selects the changes for `Client::changes`. By default it selects the changes of
 /// all keys, up to now.
@@ -171,8 +170,8 @@ impl Pager {
             });
         }
 
-        let page = router.changes_page(&self.left, version, self.client.call()).await;
-        let (served, subrange) = page.map_err(Failure::into_call)?;
+        let (served, subrange) =
+            router.changes_page(&self.left, version, self.client.call()).await?;
         let partition = served.partition;
         let seen = served.seen(&ReadLevel::Snapshot(version));
         let ReadData::Changes { changes, resume } = served.reply.data else {

@@ -164,12 +164,7 @@ impl Health {
 impl Partition {
     pub fn new(descriptor: &Descriptor, nodes: &[Member]) -> Self {
         let quorum = Quorum::of(descriptor.id, nodes);
-        let voters: Vec<_> = descriptor
-            .replicas
-            .iter()
-            .filter(|replica| replica.votes())
-            .map(|replica| replica.node)
-            .collect();
+        let voters: Vec<_> = descriptor.voters().map(|replica| replica.node).collect();
         let absent = quorum.absent(&voters);
         let has_majority =
             absent.values().filter(|why| why.is_failure()).count() * 2 < voters.len();

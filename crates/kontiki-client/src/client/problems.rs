@@ -524,7 +524,7 @@ fn lacks_nodes(partition: &Partition) -> bool {
         .values()
         .filter(|why| matches!(why, Absence::Silent | Absence::Faulty))
         .count();
-    down * 2 >= partition.descriptor.replicas.iter().filter(|replica| replica.votes()).count()
+    down * 2 >= partition.descriptor.voters().count()
 }
 
 fn of_finding(id: PartitionId, finding: &Finding, now_ms: u64) -> Problem {

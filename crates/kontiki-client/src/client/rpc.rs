@@ -31,8 +31,8 @@ use crate::endpoint::request::{
 use crate::endpoint::status::NodeStatus;
 use crate::options::ClientOptions;
 use crate::remote::{KnownCluster, Remote};
+use crate::router::Extent;
 use crate::router::peers::Peers;
-use crate::router::{Extent, Failure};
 
 /// Creates the client that is embedded in a node. Requests for `node` are function calls on
 /// `local`, and requests for other nodes go through `dial`. The first call fetches the partition
@@ -163,12 +163,8 @@ impl Rpc<'_> {
 
     /// Like [`Rpc::commit`], but with the result and error types of `Endpoint::commit`.
     pub async fn commit_for_caller(self, mut txn: Txn) -> Result<(Branch, WriteReply), CallError> {
-        let written = self
-            .0
-            .router()
-            .write(&mut txn, Version::ZERO, Extent::Any, &mut self.0.call())
-            .await
-            .map_err(Failure::into_call)?;
+        let written =
+            self.0.router().write(&mut txn, Version::ZERO, Extent::Any, &mut self.0.call()).await?;
         Ok((written.branch, written.reply))
     }
 

@@ -277,14 +277,7 @@ impl Call {
         };
         match self.history.last_error.as_deref() {
             _ if self.history.may_be_applied => CallError::ambiguous(reason),
-            Some(CallError::Retry(Retry::Overloaded { what, limit, retry_after_ms })) => {
-                Retry::Overloaded {
-                    what: what.clone(),
-                    limit: *limit,
-                    retry_after_ms: *retry_after_ms,
-                }
-                .into()
-            }
+            Some(overloaded @ CallError::Retry(Retry::Overloaded { .. })) => overloaded.clone(),
             _ => CallError::unavailable(reason),
         }
     }

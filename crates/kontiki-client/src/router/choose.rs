@@ -1,8 +1,8 @@
 //! Chooses the node for the next attempt, and whether to reach it directly or through another node.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use kontiki_types::command::Route;
 use kontiki_types::{Descriptor, NodeId, PartitionMap};
 
 use super::{Aim, Call, Router};
@@ -33,8 +33,7 @@ impl Router {
         };
         // Fast path: nearly every call goes to its first choice, which is responsive.
         if let Some(node) = first.filter(|_| call.history.rotation == 0)
-            && let Some(direct) =
-                self.peers.node(map, node).filter(|direct| self.peers.is_open(direct.as_ref()))
+            && let Some(direct) = self.peers.open_node(map, node)
         {
             return Some((node, direct, false));
         }
@@ -58,9 +57,7 @@ impl Router {
             Aim::Leader | Aim::LeaderFirst | Aim::Near => {
                 nodes.extend(local.filter(|_| aim == Aim::Near));
                 nodes.extend(leader);
-                nodes.extend(
-                    replicas.iter().filter(|replica| replica.votes()).map(|replica| replica.node),
-                );
+                nodes.extend(descriptor.voters().map(|replica| replica.node));
             }
             Aim::Any => {
                 nodes.extend(local);
@@ -71,7 +68,8 @@ impl Router {
             }
         }
 
-        dedup(&mut nodes);
+        let mut seen = BTreeSet::new();
+        nodes.retain(|node| seen.insert(*node));
         if aim == Aim::Leader && leader.is_none() && !nodes.is_empty() {
             let rotation = call.history.rotation % nodes.len();
             nodes.rotate_left(rotation);
@@ -134,19 +132,8 @@ impl Router {
         };
 
         for (node, direct) in &silent {
-            self.peers.check(*node, direct, Route { partition: of.id, epoch: of.epoch });
+            self.peers.check(*node, direct, of.route());
         }
         Some(found)
     }
-}
-
-fn dedup(nodes: &mut Vec<NodeId>) {
-    let mut kept = Vec::with_capacity(nodes.len());
-    nodes.retain(|node| {
-        let new = !kept.contains(node);
-        if new {
-            kept.push(*node);
-        }
-        new
-    });
 }

@@ -150,14 +150,10 @@ impl Router {
         }
 
         let leader = self.peers.node(map, target.node)?;
-        let others = descriptor
-            .replicas
-            .iter()
-            .filter(|replica| replica.votes() && replica.node != target.node);
         let others =
-            others.filter_map(|replica| Some((replica.node, self.peers.node(map, replica.node)?)));
+            descriptor.voters().map(|replica| replica.node).filter(|node| *node != target.node);
         let others: Vec<_> =
-            others.filter(|(_, endpoint)| self.peers.is_open(endpoint.as_ref())).collect();
+            others.filter_map(|node| Some((node, self.peers.open_node(map, node)?))).collect();
         if others.is_empty() {
             return None;
         }

@@ -140,9 +140,8 @@ impl Router {
         }
 
         running.retain(|_, search| !search.task.is_finished());
-        let replicas = &target.view.map.partitions[target.at].replicas;
-        let voters: Vec<_> =
-            replicas.iter().filter(|replica| replica.votes()).map(|replica| replica.node).collect();
+        let descriptor = &target.view.map.partitions[target.at];
+        let voters: Vec<_> = descriptor.voters().map(|replica| replica.node).collect();
 
         let peers = self.peers.clone();
         let map = self.map.clone();

@@ -10,7 +10,7 @@ use kontiki_types::{
 };
 use tokio::time::Instant;
 
-use super::locate::{locate_key, locate_partition};
+use super::locate::{locate_key, locate_partition, moved};
 use super::read::shape;
 use super::{Aim, Call, Failure, Location, Router, Target};
 use crate::endpoint::EndpointExt as _;
@@ -68,10 +68,7 @@ impl Router {
             match places.first() {
                 None => Location::Nowhere,
                 Some(at) if places.iter().all(|other| other == at) => Location::At(*at, ()),
-                Some(at) => Location::Across(Reject::StaleEpoch {
-                    partition: map.partitions[*at].id,
-                    descriptors: vec![],
-                }),
+                Some(at) => Location::Across(moved(map.partitions[*at].id)),
             }
         };
         let send = |target: &Target, (), time| {
@@ -133,9 +130,14 @@ impl Router {
                         .endpoint
                         .send(ListLeases { route: target.route, namespace, listing }, time)
                 };
-                self.perform(&mut call, Aim::Leader, |map| locate_partition(map, *partition), send)
-                    .await
-                    .map(|(_, page)| page)
+                self.perform(
+                    &mut call,
+                    Aim::Leader,
+                    |map| locate_partition(map, *partition, ()),
+                    send,
+                )
+                .await
+                .map(|(_, page)| page)
             };
             match try_join_all(touched.iter().map(|partition| ask(partition, call.part()))).await {
                 Ok(pages)
@@ -161,11 +163,7 @@ impl Router {
         let send = |target: &Target, (), time| {
             target.endpoint.send(GetTtl { route: target.route, key: key.clone() }, time)
         };
-        Ok(self
-            .perform(&mut call, Aim::Leader, |map| locate_key(map, key), send)
-            .await
-            .map_err(Failure::into_call)?
-            .1)
+        Ok(self.perform(&mut call, Aim::Leader, |map| locate_key(map, key), send).await?.1)
     }
 
     /// Returns the first page of the keys in a range that have a TTL or a lease. Also returns the
@@ -184,20 +182,12 @@ impl Router {
             let request = ListLifetimes { route: target.route, range: subrange.clone(), at };
             target.endpoint.send(request, time).map_ok(|page| (page, subrange)).boxed()
         };
-        match self
-            .perform(&mut call, Aim::LeaderFirst, place, send)
-            .await
-            .map_err(Failure::into_call)
-        {
+        match self.perform(&mut call, Aim::LeaderFirst, place, send).await {
             // An idle partition may not have reached version `at`. A snapshot read at that version
             // advances its clock.
-            Err(CallError::Reject(Reject::VersionInFuture { .. })) => {
+            Err(Failure::Call(CallError::Reject(Reject::VersionInFuture { .. }))) => {
                 self.clock_at(&range.start, &ReadLevel::Snapshot(at), call.part()).await?;
-                Ok(self
-                    .perform(&mut call, Aim::LeaderFirst, place, send)
-                    .await
-                    .map_err(Failure::into_call)?
-                    .1)
+                Ok(self.perform(&mut call, Aim::LeaderFirst, place, send).await?.1)
             }
             answer => Ok(answer?.1),
         }

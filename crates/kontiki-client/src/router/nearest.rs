@@ -137,10 +137,7 @@ impl Router {
     }
 
     fn way_to_follower(&self, call: &Call, target: &Target, node: NodeId) -> Option<Way> {
-        let direct = self
-            .peers
-            .node(&target.view.map, node)
-            .filter(|direct| self.peers.is_open(direct.as_ref()))?;
+        let direct = self.peers.open_node(&target.view.map, node)?;
         Some((node, call.through(direct.variant(Variant::Follower)?).ok()?))
     }
 
@@ -183,10 +180,7 @@ impl Router {
     /// Repeats a get on all replicas in the background, and chooses a follower if one is clearly
     /// quicker than the leader.
     fn measure(&self, call: &Call, target: &Target, descriptor: &Descriptor, get: &Read) {
-        let others = descriptor
-            .replicas
-            .iter()
-            .filter(|replica| replica.votes() && replica.node != target.node);
+        let others = descriptor.voters().filter(|replica| replica.node != target.node);
         let followers: Vec<_> =
             others.filter_map(|replica| self.way_to_follower(call, target, replica.node)).collect();
         let nearest = self.nearest.clone();

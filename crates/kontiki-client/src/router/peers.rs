@@ -82,18 +82,14 @@ impl Peers {
         seeds: Vec<String>,
         connect: Connect,
     ) -> Self {
-        let by_addr = Mutex::default();
-        let is_outside = AtomicBool::new(false);
-        let checked = Mutex::default();
-        let gateway_addrs = Mutex::new(seeds.clone());
         Self {
             local,
+            gateway_addrs: Mutex::new(seeds.clone()),
             seeds,
             connect,
-            by_addr,
-            is_outside,
-            checked,
-            gateway_addrs,
+            by_addr: Mutex::default(),
+            is_outside: AtomicBool::new(false),
+            checked: Mutex::default(),
             reconnect: None,
             spare: Mutex::default(),
             home: Home::if_threaded(),
@@ -210,6 +206,12 @@ impl Peers {
             Some((local, endpoint)) if *local == node => Some(Arc::clone(endpoint)),
             _ => map.node(node).map(|info| self.at(&info.addr)),
         }
+    }
+
+    /// Returns the direct endpoint of a node, if that is likely to respond.
+    #[inline]
+    pub(super) fn open_node(&self, map: &PartitionMap, node: NodeId) -> Option<Arc<dyn Endpoint>> {
+        self.node(map, node).filter(|direct| self.is_open(direct.as_ref()))
     }
 
     /// Returns whether an endpoint is likely to respond.

@@ -4,7 +4,7 @@ use kontiki_types::pinned::{self, Answer, Change, Freshness, PinnedStep, Query};
 use kontiki_types::{CallError, KeyRange, NamespaceId, PartitionMap, limits};
 
 use super::session::{REPLY_BYTES_MIN, Ticket};
-use super::{Aim, Call, Failure, Location, Next, Router};
+use super::{Aim, Call, Location, Next, Router};
 use crate::endpoint::Endpoint;
 
 /// Locates the partition of a namespace, if the map shows it as pinned.
@@ -12,7 +12,7 @@ fn place(map: &PartitionMap, namespace: NamespaceId) -> Location<()> {
     let at = map
         .index_of(&KeyRange::namespace(namespace).start)
         .filter(|at| map.partitions[*at].is_pinned());
-    at.map_or(Location::Nowhere, |at| Location::At(at, ()))
+    Location::of(at, ())
 }
 
 impl Router {
@@ -39,10 +39,7 @@ impl Router {
         let mut may_try_follower = !call.is_patient
             && matches!(asked, pinned::Call::Query(Query::Read(_), Freshness::Linearizable));
         loop {
-            let (target, ()) = self
-                .target(&mut call, aim, |map| place(map, namespace))
-                .await
-                .map_err(Failure::into_call)?;
+            let (target, ()) = self.target(&mut call, aim, |map| place(map, namespace)).await?;
             let send =
                 |endpoint: &dyn Endpoint, time| endpoint.pinned(target.route, asked.clone(), time);
             let answer = if may_try_follower
@@ -76,10 +73,8 @@ impl Router {
         call.is_patient |= !limits::replication_allowance(change.size_bytes()).is_zero();
         let mut ticket = None::<Ticket>;
         loop {
-            let (target, ()) = self
-                .target(&mut call, Aim::Leader, |map| place(map, namespace))
-                .await
-                .map_err(Failure::into_call)?;
+            let (target, ()) =
+                self.target(&mut call, Aim::Leader, |map| place(map, namespace)).await?;
             if ticket.is_none() {
                 let time = self.attempt_time(&call)?;
                 match Box::pin(self.ticket(&mut call, &target, namespace, REPLY_BYTES_MIN, time))

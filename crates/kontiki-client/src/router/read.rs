@@ -8,7 +8,7 @@ use kontiki_types::{
     CallError, KeyRange, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, Version,
 };
 
-use super::locate::{locate_key, locate_partition};
+use super::locate::{locate_key, locate_partition, moved};
 use super::token::{level_for, suffices};
 use super::{Aim, Call, Failure, Location, Router, Target};
 use crate::endpoint::request::AdvanceClock;
@@ -138,7 +138,7 @@ impl Router {
         level: &ReadLevel,
         mut call: Call,
     ) -> Result<Served, CallError> {
-        let place = |map: &PartitionMap| locate_key(map, key).with(Read::Clock);
+        let place = |map: &PartitionMap| Location::of(map.index_of(key), Read::Clock);
         self.read(level, &mut call, place).await.map_err(Failure::into_call)
     }
 
@@ -149,7 +149,7 @@ impl Router {
         level: &ReadLevel,
         mut call: Call,
     ) -> Result<Served, Failure> {
-        self.read(level, &mut call, |map| locate_partition(map, partition).with(Read::Clock)).await
+        self.read(level, &mut call, |map| locate_partition(map, partition, Read::Clock)).await
     }
 
     /// Returns whether the cached map has the whole range in one partition.
@@ -179,58 +179,44 @@ impl Router {
                 continue;
             }
 
-            let clocks = try_join_all(
-                touched
-                    .iter()
-                    .map(|(partition, _)| self.clock(*partition, level, call.part_of_read())),
-            )
-            .await;
-            let clocks = match clocks {
-                Ok(clocks) => clocks,
+            match self.align_clocks(range, &touched, level, &call).await {
+                Ok(Some(version)) => return Ok(version),
+                Ok(None) => self.regrouped(&mut call, moved(touched[0].0)).await?,
                 Err(Failure::Across(_)) => {
-                    self.refresh_and_pause(
-                        &mut call,
-                        view.generation,
-                        "a partition of the range is gone",
-                    )
-                    .await?;
-                    continue;
-                }
-                Err(Failure::Call(error)) => return Err(error),
-            };
-
-            // If a partition has split in the meantime, the new partition's clock was not read, and
-            // it does not advance with its parent's clock.
-            let has_changed = || shape(&self.map.view().map, range) != touched;
-            let moved = || Reject::StaleEpoch { partition: touched[0].0, descriptors: vec![] };
-            if has_changed() {
-                self.regrouped(&mut call, moved()).await?;
-                continue;
-            }
-
-            let version = clocks.iter().map(|served| served.reply.clock).max().unwrap_or_default();
-            let behind = clocks
-                .iter()
-                .filter(|served| served.reply.clock < version)
-                .map(|served| served.partition);
-            match try_join_all(
-                behind.map(|partition| self.advance(partition, version, call.part())),
-            )
-            .await
-            {
-                Ok(_) if has_changed() => self.regrouped(&mut call, moved()).await?,
-                Ok(_) => return Ok(version),
-                Err(Failure::Across(_)) => {
-                    self.refresh_and_pause(
-                        &mut call,
-                        view.generation,
-                        "a partition of the range is gone",
-                    )
-                    .await?;
+                    let why = "a partition of the range is gone";
+                    self.refresh_and_pause(&mut call, view.generation, why).await?;
                 }
                 Err(Failure::Call(error)) => return Err(error),
             }
         }
+    }
+
+    /// Advances the `touched` partitions to the highest of their clocks, and returns that version.
+    /// Returns `None` if the range has other partitions by then.
+    async fn align_clocks(
+        &self,
+        range: &KeyRange,
+        touched: &[(PartitionId, u64)],
+        level: &ReadLevel,
+        call: &Call,
+    ) -> Result<Option<Version>, Failure> {
+        let clocks = try_join_all(
+            touched.iter().map(|(partition, _)| self.clock(*partition, level, call.part_of_read())),
+        )
+        .await?;
+
+        // If a partition has split in the meantime, the new partition's clock was not read, and it
+        // does not advance with its parent's clock.
+        let has_changed = || shape(&self.map.view().map, range) != touched;
+        if has_changed() {
+            return Ok(None);
+        }
+
+        let version = clocks.iter().map(|served| served.reply.clock).max().unwrap_or_default();
+        let behind = clocks.iter().filter(|served| served.reply.clock < version);
+        try_join_all(behind.map(|served| self.advance(served.partition, version, call.part())))
+            .await?;
+        Ok((!has_changed()).then_some(version))
     }
 
     /// Advances the clocks of several partitions. A snapshot read itself advances those that a
@@ -260,7 +246,7 @@ impl Router {
         to: Version,
         call: Call,
     ) -> Result<Version, Failure> {
-        Ok(self.advance_where(|map| locate_partition(map, partition), to, call).await?.1)
+        Ok(self.advance_where(|map| locate_partition(map, partition, ()), to, call).await?.1)
     }
 
     /// Like [`Router::advance`], but for the partition that holds a key.
@@ -377,7 +363,7 @@ impl Router {
                 }
                 Ok(Ok(reply)) => return Ok(self.served(&target, reply)),
                 Ok(Err(_)) => continue,
-                Err(error) => Failure::Call(error),
+                Err(error) => error,
             };
 
             // Only a snapshot read that is ahead of the replica can still succeed. The local
@@ -385,11 +371,11 @@ impl Router {
             // advance its clock.
             let (
                 ReadLevel::Snapshot(version),
-                Failure::Call(CallError::Reject(Reject::VersionInFuture { .. })),
+                CallError::Reject(Reject::VersionInFuture { .. }),
                 Some((partition, node)),
             ) = (level, &error, call.history.last_target)
             else {
-                return Err(error);
+                return Err(error.into());
             };
             if aim == Aim::Near && self.peers.local() == Some(node) {
                 aim = Aim::LeaderFirst;
@@ -397,7 +383,7 @@ impl Router {
                 clock_moves += 1;
                 Box::pin(self.reach(*version, partition, call)).await?;
             } else {
-                return Err(error);
+                return Err(error.into());
             }
         }
     }

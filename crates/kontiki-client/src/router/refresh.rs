@@ -132,8 +132,7 @@ impl Router {
         holders.rotate_left(first);
         let asking = async {
             for node in holders {
-                if let Some(endpoint) = self.peers.node(&map, node)
-                    && self.peers.is_open(endpoint.as_ref())
+                if let Some(endpoint) = self.peers.open_node(&map, node)
                     && endpoint.is_reachable()
                     && let Ok(fetched) = endpoint.send(GetMap, call.left()).await
                 {

@@ -5,12 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use kontiki_types::command::Route;
 use kontiki_types::{CallError, Denial, NodeId, PartitionId, PartitionMap, Reject};
 use tokio::time::Instant;
 
 use super::locate::{locate_key, locate_partition};
-use super::{Aim, Call, Failure, Location, Router, limited};
+use super::{Aim, Call, Location, Router, limited};
 use crate::endpoint::Endpoint;
 use crate::endpoint::request::{AwaitRules, Request, Response, TransferLeader, TypedRequest};
 use crate::endpoint::terms::Destination;
@@ -35,8 +34,8 @@ impl Router {
             _ => Aim::Leader,
         };
         let place = |map: &PartitionMap| match &terms.destination {
-            Destination::Leader(partition) => locate_partition(map, *partition),
-            Destination::Routed(route) => locate_partition(map, route.partition),
+            Destination::Leader(partition) => locate_partition(map, *partition, ()),
+            Destination::Routed(route) => locate_partition(map, route.partition, ()),
             Destination::Near(key) => locate_key(map, key),
             Destination::Node => Location::Across(Reject::invalid("the request names no node")),
         };
@@ -52,7 +51,7 @@ impl Router {
             answer => answer.map(Ok),
         };
         loop {
-            let (target, ()) = self.target(call, aim, place).await.map_err(Failure::into_call)?;
+            let (target, ()) = self.target(call, aim, place).await?;
             let send = |time| target.endpoint.handle(request.clone(), time).map(settle).boxed();
             let attempt = self.attempt(call, &target, aim, terms.is_ambiguous_if_lost, send);
             if let Ok(response) = attempt.await? {
@@ -120,7 +119,7 @@ impl Router {
 
         // If the node leads nothing, no other call would notice its return.
         if let Some(any) = map.partitions.last().filter(|_| why.is_none()) {
-            self.peers.check(node, &direct, Route { partition: any.id, epoch: any.epoch });
+            self.peers.check(node, &direct, any.route());
         }
 
         let answer = ask(&detour).await.and_then(|response| match author(&response) {

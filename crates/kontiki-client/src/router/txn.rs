@@ -8,8 +8,9 @@ use futures::TryFutureExt as _;
 use futures::future::try_join_all;
 use kontiki_types::command::Route;
 use kontiki_types::txn::{Outcome, ReadRange, StepReply, TxnStep};
-use kontiki_types::{CallError, Level, PartitionMap, Reject, Version, limits};
+use kontiki_types::{CallError, Descriptor, Level, PartitionMap, Reject, Version, limits};
 
+use super::locate::moved;
 use super::{Aim, Call, Failure, Location, Router, Target};
 use crate::endpoint::request::ApplyTxnStep;
 use crate::endpoint::{Endpoint, EndpointExt as _};
@@ -184,10 +185,8 @@ impl Router {
     ) -> Result<StepReply, CallError> {
         call.allowance = limits::replication_allowance(step.size_bytes());
         loop {
-            let (target, ()) = self
-                .target(&mut call, Aim::Leader, |map| locate_route(map, route))
-                .await
-                .map_err(Failure::into_call)?;
+            let (target, ()) =
+                self.target(&mut call, Aim::Leader, |map| locate_route(map, route)).await?;
             let request = ApplyTxnStep { route: target.route, step: step.clone(), waits };
             let send = |time| target.endpoint.send(request, time);
             match self.attempt(&mut call, &target, Aim::Leader, step.is_commit(), send).await? {
@@ -226,14 +225,11 @@ fn by_partition(
 }
 
 fn locate_route(map: &PartitionMap, route: Route) -> Location<()> {
-    match map
-        .partitions
-        .iter()
-        .position(|known| known.id == route.partition && known.epoch.bounds == route.epoch.bounds)
-    {
+    let is_same = |known: &Descriptor| {
+        known.id == route.partition && known.epoch.bounds == route.epoch.bounds
+    };
+    match map.partitions.iter().position(is_same) {
         Some(at) => Location::At(at, ()),
-        None => {
-            Location::Across(Reject::StaleEpoch { partition: route.partition, descriptors: vec![] })
-        }
+        None => Location::Across(moved(route.partition)),
     }
 }

@@ -9,6 +9,7 @@ use kontiki_types::watch::Subscription;
 use kontiki_types::{CallError, PartitionId, PartitionMap, ReadLevel, Reject, Version};
 use tokio::time::Instant;
 
+use super::locate::moved;
 use super::{Aim, Call, Failure, Location, Router, Target};
 use crate::dial::activity::unless_stalled;
 use crate::endpoint::delivery::Delivery;
@@ -148,10 +149,7 @@ impl Router {
         let place = |map: &PartitionMap| match map.cut(&asked.range).as_deref() {
             None | Some([]) => Location::Nowhere,
             Some([(at, _)]) => Location::At(*at, ()),
-            Some([(at, _), ..]) => Location::Across(Reject::StaleEpoch {
-                partition: map.partitions[*at].id,
-                descriptors: vec![],
-            }),
+            Some([(at, _), ..]) => Location::Across(moved(map.partitions[*at].id)),
         };
         loop {
             let (target, ()) = self.target(call, Aim::Near, place).await?;

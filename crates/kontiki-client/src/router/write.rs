@@ -252,8 +252,8 @@ impl Router {
         let open = |target: &Target, (), time| {
             target.endpoint.send(OpenSession { route: target.route }, time)
         };
-        let opened = self.perform(&mut call, Aim::Leader, |map| locate_key(map, key), open).await;
-        let (partition, session) = opened.map_err(Failure::into_call)?;
+        let (partition, session) =
+            self.perform(&mut call, Aim::Leader, |map| locate_key(map, key), open).await?;
         self.note_version(session.opened);
         Ok((partition, session))
     }

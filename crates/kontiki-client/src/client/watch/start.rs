@@ -80,12 +80,10 @@ pub(super) async fn now(
     // A snapshot at version zero is not kept readable, so advance the partition's clock with an
     // empty write.
     let nothing = moving_clock_at(start).into_write(client.namespace);
-    match router
-        .write(&mut nothing.into(), Version::ZERO, Extent::Any, &mut client.call())
-        .await
-        .map_err(Failure::into_call)
-    {
-        Err(CallError::Ambiguous(unknown)) => return Err(CallError::unavailable(unknown.reason)),
+    match router.write(&mut nothing.into(), Version::ZERO, Extent::Any, &mut client.call()).await {
+        Err(Failure::Call(CallError::Ambiguous(unknown))) => {
+            return Err(CallError::unavailable(unknown.reason));
+        }
         written => written?,
     };
     router.common_version(range, &ReadLevel::Linearizable, client.call()).await

@@ -256,12 +256,8 @@ impl Watcher {
             bytes_max: limits::SCAN_PAGE_BYTES_MAX,
         };
         let level = ReadLevel::Snapshot(self.frontier().lowest());
-        let (served, subrange) = self
-            .client
-            .router()
-            .page(&scan, &level, self.client.call())
-            .await
-            .map_err(Failure::into_call)?;
+        let (served, subrange) =
+            self.client.router().page(&scan, &level, self.client.call()).await?;
         self.client.observe(served.partition, served.seen(&level));
         let ReadData::Page { rows, resume } = served.reply.data else {
             return Err(CallError::unavailable("the node answered with something other than rows"));
