@@ -46,14 +46,12 @@ pub(crate) mod rpc;
 mod seeds;
 pub(crate) mod toolkit;
 pub(crate) mod tuple;
-mod two_phase;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::join_all;
 use kontiki_proto::error::in_user_keys;
 use kontiki_types::access::OnBehalf;
 use kontiki_types::{
@@ -289,17 +287,6 @@ impl Client {
         request: R,
     ) -> Result<R::Reply, CallError> {
         self.router().ask_node(node, request, &self.call()).await
-    }
-
-    /// Sends a request to all members of a map concurrently.
-    async fn ask_members<R: TypedRequest + Clone>(
-        &self,
-        map: &PartitionMap,
-        request: R,
-    ) -> Vec<(NodeId, Result<R::Reply, Error>)> {
-        let asked: Vec<_> = members(map).map(|node| self.ask_node(node, request.clone())).collect();
-        let answers = join_all(asked).await.into_iter();
-        members(map).zip(answers.map(|answer| answer.map_err(|error| self.failed(error)))).collect()
     }
 
     fn observe(&self, partition: PartitionId, version: Version) {

@@ -41,7 +41,7 @@ use tokio::time::Instant;
 use tokio_util::io::InspectReader;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::transport::{Channel, Uri};
-use tonic::{Code, Request, Status};
+use tonic::{Code, Request, Response, Status, Streaming};
 use tower::service_fn;
 
 use self::breaker::{Breaker, Outcome};
@@ -422,11 +422,8 @@ impl Remote {
             Question::BatchGet(message) => Answered::BatchGet(observe::message(
                 kv.batch_get(self.request(message, timeout)).await?,
             )),
-            Question::Put(message) => {
-                Answered::Put(observe::message(kv.put(self.request(message, timeout)).await?))
-            }
-            Question::Delete(message) => {
-                Answered::Delete(observe::message(kv.delete(self.request(message, timeout)).await?))
+            Question::Put(_) | Question::Delete(_) => {
+                return Err(Status::internal("the client sends every write as a Write"));
             }
             Question::Write(message) => {
                 Answered::Write(observe::message(kv.write(self.request(message, timeout)).await?))
@@ -457,9 +454,7 @@ impl Remote {
         message: ScanRequest,
         timeout: Duration,
     ) -> Result<ScanResponse, Status> {
-        let mut pages =
-            observe::message(self.node.kv.clone().scan(self.request(message, timeout)).await?);
-        pages.message().await?.ok_or_else(|| Status::unavailable("the stream ended without a page"))
+        first_page(self.node.kv.clone().scan(self.request(message, timeout)).await?).await
     }
 
     /// Replaces an error with an explanation if the error shows that the server is not a Kontiki
@@ -535,6 +530,11 @@ impl Remote {
         }
         format!("{addr} did not answer within {timeout:?}")
     }
+}
+
+async fn first_page<T>(response: Response<Streaming<T>>) -> Result<T, Status> {
+    let page = observe::message(response).message().await?;
+    page.ok_or_else(|| Status::unavailable("the stream ended without a page"))
 }
 
 /// Returns the error for a response of the wrong type.

@@ -58,7 +58,9 @@ impl Plain {
         otherwise: Option<Vec<Op<Bytes>>>,
     ) -> Result<(Branch, Version), Error> {
         let write = Write { epoch: Epoch::default(), request: None, conditions, ops };
-        let (branch, reply) = self.0.rpc().commit(Txn { otherwise, ..write.into() }).await?.value;
+        let mut txn = Txn { otherwise, ..write.into() };
+        txn.forbid_paging();
+        let (branch, reply) = self.0.rpc().commit_or_page(txn).await?.value;
         Ok((branch, reply.version))
     }
 

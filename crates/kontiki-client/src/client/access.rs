@@ -123,8 +123,7 @@ impl Client {
 
     /// Returns the requests that each member has denied, ordered by node id.
     pub async fn refusals(&self) -> Result<Vec<(NodeId, Result<Refusals, Error>)>, Error> {
-        let map = self.refresh_map().await?;
-        Ok(self.ask_members(&map, GetRefusals).await)
+        self.ask_members(GetRefusals).await
     }
 
     /// Streams the audit log entries numbered above `after`, each exactly once, oldest first. With

@@ -6,12 +6,14 @@ use futures::future::join_all;
 use kontiki_types::namespace::check_name;
 use kontiki_types::replication::{Replication, check_factor};
 use kontiki_types::report::CallReport;
+use kontiki_types::txn::TxnStatus;
 use kontiki_types::{CallError, Error, NodeId, NodeInfo, PartitionId, PartitionMap, ReplicaId};
 
 use super::Client;
 use crate::endpoint::cluster_change::ClusterChange;
 use crate::endpoint::request::{
-    ChangeCluster, GetReplication, GetSlowCalls, ListReadmissions, Readmit, SetReplicas,
+    ChangeCluster, GetReplication, GetSlowCalls, ListReadmissions, ListTransactions, Readmit,
+    SetReplicas, TypedRequest,
 };
 use crate::endpoint::status::NodeStatus;
 
@@ -39,6 +41,24 @@ impl Client {
             }
         };
         Ok(self.survey(&map, ask).await)
+    }
+
+    /// Lists the two-phase commits in progress in the partitions that each member leads, ordered by
+    /// node id.
+    pub async fn transactions(
+        &self,
+    ) -> Result<Vec<(NodeId, Result<Vec<TxnStatus>, Error>)>, Error> {
+        self.ask_members(ListTransactions).await
+    }
+
+    /// Refreshes the map, and sends a request to all members concurrently.
+    pub(super) async fn ask_members<R: TypedRequest + Clone>(
+        &self,
+        request: R,
+    ) -> Result<Vec<(NodeId, Result<R::Reply, Error>)>, Error> {
+        let map = self.refresh_map().await?;
+        let answers = self.survey(&map, |node| self.ask_node(node, request.clone())).await;
+        Ok(answers.into_iter().map(|(node, answer)| (node.id, answer)).collect())
     }
 
     /// Queries all members concurrently, and returns their entries in the map with the answers.

@@ -152,11 +152,7 @@ impl WriteBatch {
     /// see the new key.
     #[doc(alias = "versionstamp", alias = "sequential_key")]
     pub fn append(self, prefix: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
-        self.op(Op::Append {
-            slot: stored(append_slot(prefix.as_ref())),
-            value: value.into(),
-            life: None,
-        })
+        self.append_as(prefix.as_ref(), value.into(), None)
     }
 
     /// Like [`WriteBatch::append`], but the new key has a TTL, as after [`WriteBatch::put_for`].
@@ -166,12 +162,7 @@ impl WriteBatch {
         prefix: impl AsRef<[u8]>,
         value: impl Into<Bytes>,
     ) -> Self {
-        let life = Some(Box::new(Life::Ms(ms(ttl))));
-        self.op(Op::Append {
-            slot: stored(append_slot(prefix.as_ref())),
-            value: value.into(),
-            life,
-        })
+        self.append_as(prefix.as_ref(), value.into(), Some(Box::new(Life::Ms(ms(ttl)))))
     }
 
     /// Like [`WriteBatch::append`], but attaches the new key to a lease.
@@ -181,11 +172,11 @@ impl WriteBatch {
         prefix: impl AsRef<[u8]>,
         value: impl Into<Bytes>,
     ) -> Self {
-        self.using(lease).op(Op::Append {
-            slot: stored(append_slot(prefix.as_ref())),
-            value: value.into(),
-            life: Some(life_of(lease)),
-        })
+        self.using(lease).append_as(prefix.as_ref(), value.into(), Some(life_of(lease)))
+    }
+
+    fn append_as(self, prefix: &[u8], value: Bytes, life: Option<Box<Life<Bytes>>>) -> Self {
+        self.op(Op::Append { slot: stored(append_slot(prefix)), value, life })
     }
 
     /// Returns the key that an append created. `version` is the version of the write, and `index`

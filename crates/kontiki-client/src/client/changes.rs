@@ -90,7 +90,19 @@ impl Client {
         &self,
         options: ChangesOptions,
     ) -> BoxStream<'static, Result<ChangesPage, Error>> {
-        pages(self.clone(), options)
+        let ChangesOptions { start, end, after, version, page_rows_max, page_bytes_max } = options;
+        let range = KeyRange::in_namespace(self.namespace, &start, &end);
+        let done = range.is_empty() && !range.is_reversed();
+        let left = Changes { range, after, rows_max: page_rows_max, bytes_max: page_bytes_max };
+        let pager = Pager { client: self.clone(), left, version, done };
+        stream::try_unfold(pager, |mut pager| async move {
+            if pager.done {
+                return Ok(None);
+            }
+            let page = pager.page().await.map_err(|error| pager.client.failed(error))?;
+            Ok(Some((page, pager)))
+        })
+        .boxed()
     }
 }
 
@@ -117,36 +129,13 @@ struct Pager {
     done: bool,
 }
 
-/// Returns the stream of pages, which ends after an error.
-fn pages(
-    client: Client,
-    options: ChangesOptions,
-) -> BoxStream<'static, Result<ChangesPage, Error>> {
-    let ChangesOptions { start, end, after, version, page_rows_max, page_bytes_max } = options;
-    let range = KeyRange::in_namespace(client.namespace, &start, &end);
-    let done = range.is_empty() && !range.is_reversed();
-    let left = Changes { range, after, rows_max: page_rows_max, bytes_max: page_bytes_max };
-    let pager = Pager { client, left, version, done };
-    stream::unfold(pager, |mut pager| async move {
-        if pager.done {
-            return None;
-        }
-        let page = pager.page().await;
-        pager.done |= page.is_err();
-        Some((page.map_err(|error| pager.client.failed(error)), pager))
-    })
-    .boxed()
-}
-
 impl Pager {
     async fn page(&mut self) -> Result<ChangesPage, CallError> {
         limits::check_range(&self.left.range)?;
-        let mut held = self
-            .version
-            .map(Remembered::Snapshot)
-            .into_iter()
-            .chain([Remembered::After(self.left.after)]);
-        held.try_for_each(|held| held.check(self.client.named_at))?;
+        if let Some(version) = self.version {
+            Remembered::Snapshot(version).check(self.client.named_at)?;
+        }
+        Remembered::After(self.left.after).check(self.client.named_at)?;
 
         let router = self.client.router();
         let version = match self.version {

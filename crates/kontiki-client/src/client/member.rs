@@ -29,7 +29,6 @@ pub struct Member {
 impl Member {
     pub(super) async fn ask(
         client: &Client,
-
         info: &NodeInfo,
         began: Instant,
     ) -> (Self, Vec<ReplicaReport>) {
@@ -76,14 +75,17 @@ impl Member {
     /// Returns whether this member hears from a peer to which it cannot connect. That peer need not
     /// answer the caller either.
     pub(super) fn only_hears(&self, peer: &Self) -> bool {
-        let link = self.own.as_ref().and_then(|own| own.links.get(&peer.info.id));
-        link.is_some_and(|link| link.is_one_way || link.blocks_connections)
+        self.reported_link(peer).is_some_and(|link| link.is_one_way || link.blocks_connections)
     }
 
     /// Returns why this member's connections to a peer fail, if the cause is the credentials of
     /// either.
     pub(super) fn refusal_with(&self, peer: &Self) -> Option<&String> {
-        self.own.as_ref()?.links.get(&peer.info.id)?.refusal.as_ref()
+        self.reported_link(peer)?.refusal.as_ref()
+    }
+
+    fn reported_link(&self, peer: &Self) -> Option<&PeerLink> {
+        self.own.as_ref()?.links.get(&peer.info.id)
     }
 
     /// Returns the link from this member to another. Nothing is known about it unless both work.
@@ -91,12 +93,7 @@ impl Member {
         let (Some(from), Some(to)) = (self.working(), peer.working()) else {
             return PeerLink::default();
         };
-        let mut link = self
-            .own
-            .as_ref()
-            .and_then(|own| own.links.get(&peer.info.id))
-            .cloned()
-            .unwrap_or_default();
+        let mut link = self.reported_link(peer).cloned().unwrap_or_default();
         link.is_broken &= from.uptime_ms.min(to.uptime_ms) >= CONNECT_GRACE_MS;
         link
     }

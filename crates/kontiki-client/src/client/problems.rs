@@ -7,7 +7,7 @@ use kontiki_types::access::{EXPIRY_WARNING_MS, relative_time};
 use kontiki_types::check::Finding;
 use kontiki_types::limits::RETENTION_MS;
 use kontiki_types::problem::Severity::{Critical, Note, Warning};
-use kontiki_types::problem::{Problem, code};
+use kontiki_types::problem::{NodeProblems, Problem, code};
 use kontiki_types::{Error, NodeState, PartitionId};
 
 use super::Client;
@@ -48,7 +48,7 @@ impl Health {
     pub fn problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         // Several nodes may report the same problem of the cluster.
-        for problem in self.nodes.iter().flat_map(|node| &node.own).flat_map(|own| &own.problems) {
+        for problem in self.reports().flat_map(|own| &own.problems) {
             if !problems.contains(problem) {
                 problems.push(problem.clone());
             }
@@ -86,10 +86,14 @@ impl Health {
         problems
     }
 
+    /// Returns what the nodes that have responded have found themselves.
+    fn reports(&self) -> impl Iterator<Item = &NodeProblems> {
+        self.nodes.iter().flat_map(|node| &node.own)
+    }
+
     /// Returns the median of the nodes' clocks.
     fn now_ms(&self) -> u64 {
-        let mut clocks: Vec<_> =
-            self.nodes.iter().flat_map(|node| &node.own).map(|own| own.wall_ms).collect();
+        let mut clocks: Vec<_> = self.reports().map(|own| own.wall_ms).collect();
         clocks.sort_unstable();
         clocks.get(clocks.len() / 2).copied().unwrap_or_default()
     }
@@ -147,8 +151,7 @@ impl Health {
             one.hot_key().is_some()
         });
 
-        let mut reported =
-            self.nodes.iter().flat_map(|node| &node.own).flat_map(|own| &own.problems);
+        let mut reported = self.reports().flat_map(|own| &own.problems);
         let remedy = if reported.any(|problem| problem.code == code::MOVE_WAITS) {
             "see the problem move-waits; if this outlasts it, spread the nodes over at least three \
              hosts and zones"
@@ -211,16 +214,12 @@ impl Health {
         let mut add = |code, severity, summary: String, remedy: &str| {
             problems.push(Problem::new(code, severity, summary, remedy))
         };
+        let hearing = self.nodes.iter().filter(|peer| peer.only_hears(node));
+        let peers: Vec<_> = hearing.map(|peer| peer.info.id).collect();
         let status = match &node.status {
             Ok(status) => status,
             Err(_) if self.of_refusals(node).is_some() => return problems,
-            Err(_) if self.nodes.iter().any(|peer| peer.only_hears(node)) => {
-                let peers: Vec<_> = self
-                    .nodes
-                    .iter()
-                    .filter(|peer| peer.only_hears(node))
-                    .map(|peer| peer.info.id)
-                    .collect();
+            Err(_) if !peers.is_empty() => {
                 let summary = format!(
                     "{id} runs and reaches {}, but its own port accepts no connections",
                     named(&peers)
@@ -415,9 +414,7 @@ impl Health {
     /// Joins the nodes' accounts, because only a majority takes part in each election.
     fn of_elections(&self) -> Option<Problem> {
         let mut ages = BTreeMap::<PartitionId, BTreeMap<u64, u64>>::new();
-        for ((partition, term), ago_ms) in
-            self.nodes.iter().flat_map(|node| &node.own).flat_map(|own| &own.elections)
-        {
+        for ((partition, term), ago_ms) in self.reports().flat_map(|own| &own.elections) {
             ages.entry(*partition).or_default().insert(*term, *ago_ms);
         }
         ages.retain(|_, terms| {
@@ -461,7 +458,7 @@ impl Health {
     /// Lists the partitions whose versions are far ahead of every wall clock. Versions never
     /// decrease, so that outlasts its cause.
     fn of_versions(&self) -> Option<Problem> {
-        let now_ms = self.nodes.iter().flat_map(|node| &node.own).map(|own| own.wall_ms).max()?;
+        let now_ms = self.reports().map(|own| own.wall_ms).max()?;
         let mut ids = Vec::new();
         let mut newest_ms = 0;
         for partition in

@@ -125,15 +125,7 @@ impl Rpc<'_> {
 
 /// Data.
 impl Rpc<'_> {
-    /// Applies a write with internal keys, as a whole.
-    pub fn commit(
-        self,
-        txn: Txn,
-    ) -> impl Future<Output = Result<Seen<(Branch, WriteReply)>, Error>> {
-        self.0.commit(txn)
-    }
-
-    /// Like [`Rpc::commit`], but a write that is only a range delete may stop early.
+    /// Applies a write with internal keys. One that is only a range delete may stop early.
     pub fn commit_or_page(
         self,
         txn: Txn,
@@ -161,7 +153,7 @@ impl Rpc<'_> {
         self.0.clock(key, level).await
     }
 
-    /// Like [`Rpc::commit`], but with the result and error types of `Endpoint::commit`.
+    /// Like [`Rpc::commit_or_page`], but with the result and error types of `Endpoint::commit`.
     pub async fn commit_for_caller(self, mut txn: Txn) -> Result<(Branch, WriteReply), CallError> {
         let written =
             self.0.router().write(&mut txn, Version::ZERO, Extent::Any, &mut self.0.call()).await?;

@@ -29,7 +29,7 @@ use futures::{Stream, StreamExt as _};
 use kontiki_types::Error;
 use kontiki_types::watch::{Event, Mark};
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 pub use self::options::WatchOptions;
 use self::watcher::{RawUpdate, Watcher};
@@ -139,37 +139,23 @@ impl Client {
 
         // If the watcher produces nothing for `UPDATE_EVERY`, yield an empty update that repeats
         // the last resume token.
-        let updates = stream::unfold(
-            (raw.boxed(), None::<(Mark, Option<Instant>)>),
-            |(mut raw, mut last)| async {
-                let next = match &last {
-                    None => raw.next().await?,
-                    Some((resume_token, complete_at)) => {
-                        match timeout(UPDATE_EVERY, raw.next()).await {
-                            Ok(next) => next?,
-                            Err(_) => Ok(RawUpdate {
-                                events: Vec::new(),
-                                resume_token: resume_token.clone(),
-                                complete_at: *complete_at,
-                                restarts: false,
-                            }),
-                        }
-                    }
-                };
-
-                let update =
-                    next.map(|RawUpdate { events, resume_token, complete_at, restarts }| {
-                        last = Some((resume_token.clone(), complete_at));
-                        Update {
-                            events,
-                            mark: resume_token,
-                            age: complete_at.map(|at| at.elapsed()),
-                            restarts,
-                        }
-                    });
-                Some((update, (raw, last)))
-            },
-        );
+        let updates = stream::unfold((raw.boxed(), None::<RawUpdate>), |(mut raw, idle)| async {
+            let next = match idle {
+                None => raw.next().await?,
+                Some(idle) => timeout(UPDATE_EVERY, raw.next()).await.unwrap_or(Some(Ok(idle)))?,
+            };
+            let idle = next.as_ref().ok().map(|last| RawUpdate {
+                events: Vec::new(),
+                resume_token: last.resume_token.clone(),
+                complete_at: last.complete_at,
+                restarts: false,
+            });
+            let update = next.map(|RawUpdate { events, resume_token, complete_at, restarts }| {
+                let age = complete_at.map(|at| at.elapsed());
+                Update { events, mark: resume_token, age, restarts }
+            });
+            Some((update, (raw, idle)))
+        });
         Watch { updates: Mutex::new(updates.fuse().boxed()) }
     }
 }

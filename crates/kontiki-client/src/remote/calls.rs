@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-
 use kontiki_proto::v1::stream_answer::Response as Answered;
 use kontiki_proto::v1::stream_call::Request as Question;
 use kontiki_proto::{convert, v1};
@@ -17,11 +16,10 @@ use kontiki_types::{
     WriteReply, encoding, pinned,
 };
 use tokio::time::Instant;
-use tonic::Status;
 
 use super::large_reads::is_too_large_for_stream;
 use super::silence::Silence;
-use super::{Node, Remote, observe, time_left, wrong_response_type};
+use super::{Node, Remote, first_page, time_left, wrong_response_type};
 use crate::dial::activity::Activity;
 use crate::endpoint::delivery::Delivery;
 use crate::endpoint::request::{Request, Response};
@@ -127,15 +125,11 @@ impl Endpoint for Remote {
                 }
                 // A page is large, so it is fetched with a separate gRPC call. That call is boxed,
                 // to keep the futures of gets small.
-                Read::Scan(scan) => {
-                    let message = convert::scan_request(route, &level, &scan)?;
-                    return convert::reply_of_scan(
-                        Box::pin(this.scan_page(route.partition, message, timeout)).await?,
-                    );
-                }
-                Read::Count(scan) => {
-                    let message = convert::scan_request(route, &level, &scan)?;
-                    let message = v1::ScanRequest { count_only: true, ..message };
+                Read::Scan(ref scan) | Read::Count(ref scan) => {
+                    let message = v1::ScanRequest {
+                        count_only: matches!(read, Read::Count(_)),
+                        ..convert::scan_request(route, &level, scan)?
+                    };
                     return convert::reply_of_scan(
                         Box::pin(this.scan_page(route.partition, message, timeout)).await?,
                     );
@@ -149,13 +143,7 @@ impl Endpoint for Remote {
                     let mut kv = this.node.kv.clone();
                     let message = convert::changes_request(route, at, &changes)?;
                     let request = this.request(message, timeout);
-                    let call = async move {
-                        let mut pages = observe::message(kv.changes(request).await?);
-                        pages
-                            .message()
-                            .await?
-                            .ok_or_else(|| Status::unavailable("the stream ended without a page"))
-                    };
+                    let call = async move { first_page(kv.changes(request).await?).await };
                     return convert::reply_of_changes(
                         Box::pin(this.call(timeout, false, call)).await?,
                     );

@@ -257,14 +257,14 @@ impl Holder<'_> {
             // The write keeps the lease alive until its transaction commits or aborts, which takes
             // a while if the coordinator crashes.
             self.note_touched();
-            client.rpc().commit(write.clone().into()).await.map(drop).or_else(|error| {
+            client.rpc().commit_or_page(write.clone().into()).await.map(drop).or_else(|error| {
                 if error.kind() == ErrorKind::LeaseEnded { Ok(()) } else { Err(error) }
             })?;
         }
 
         self.note(|life, now_us| life.ended_us = Some(now_us));
         for _ in 0..WRITES_AFTER_EXPIRY {
-            match client.rpc().commit(write.clone().into()).await {
+            match client.rpc().commit_or_page(write.clone().into()).await {
                 Ok(_) => self.actor.world.violated(format!(
                     "ends: {user} is written under the lease at {}, which has expired",
                     self.keys[0]

@@ -158,18 +158,15 @@ impl WatchOptions {
     /// Rejects options that contradict each other.
     pub(super) fn check(&self) -> Result<(), Reject> {
         let Filters { without_puts, without_deletes, .. } = self.filters;
-        let wrong = [
-            (
-                without_puts && without_deletes,
-                "it leaves out puts and deletions, and would deliver nothing",
-            ),
-            (
-                without_puts && self.rows_first,
+        if without_puts && without_deletes {
+            Err(contradiction("it leaves out puts and deletions, and would deliver nothing"))
+        } else if without_puts && self.rows_first {
+            Err(contradiction(
                 "it asks for an initial snapshot, which consists of puts, and leaves puts out",
-            ),
-        ];
-        let why = wrong.into_iter().find(|(is_so, _)| *is_so);
-        why.map_or(Ok(()), |(_, why)| Err(contradiction(why)))
+            ))
+        } else {
+            Ok(())
+        }
     }
 }
 

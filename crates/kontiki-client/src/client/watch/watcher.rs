@@ -107,21 +107,17 @@ pub(super) struct Watcher {
 impl Watcher {
     pub(super) fn new(client: Client, options: WatchOptions) -> Self {
         let range = KeyRange::in_namespace(client.namespace, &options.start, &options.end);
-        let cluster = ClusterId([0; 16]);
-        let phase = Phase::Begin;
         let starts_now = options.from == Start::Now && !options.rows_first;
         let starting = starts_now.then(|| Starting::new(&client, &range, &options.start));
-        let pieces = Vec::new();
-        let streams = FuturesUnordered::new();
         Self {
             client,
             options,
             range,
-            cluster,
-            phase,
+            cluster: ClusterId([0; 16]),
+            phase: Phase::Begin,
             starting,
-            pieces,
-            streams,
+            pieces: Vec::new(),
+            streams: FuturesUnordered::new(),
             paused: Vec::new(),
             sorter: None,
             snapshot_bytes: 0,
