@@ -1,5 +1,5 @@
-//! What operators and their tools use: the cluster's nodes and partitions, their status and
-//! problems, and the settings of namespaces. The calls are methods of [`Client`](crate::Client).
+//! The types for inspecting and changing a cluster's nodes, partitions and settings. The calls that
+//! use them are methods of [`Client`](crate::Client).
 
 pub use kontiki_observe::TRACE_TARGET;
 pub use kontiki_tls::{Credentials, Issued};

@@ -70,7 +70,7 @@ use crate::remote::{KnownCluster, Remote};
 use crate::router::peers::Peers;
 use crate::router::{Call, Recent, Router};
 
-/// The result of a call, together with the partition versions that the call observed.
+/// The result of a call such as [`Client::get_with`], with a read token and the data's age.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Seen<T> {
@@ -117,7 +117,8 @@ impl Shared {
     }
 }
 
-/// A client of one cluster. See the crate documentation for its guarantees.
+/// Reads and writes the keys of one cluster, over the network or through an embedded node. The
+/// crate's documentation states its guarantees.
 ///
 /// It is cheap to clone, and clones share their connections, partition map, sessions and read
 /// token. It can be used from any tokio runtime. Its connections run on the multi-threaded runtime
@@ -162,7 +163,7 @@ impl std::fmt::Debug for Client {
     }
 }
 
-/// Custom transports, and the layer below.
+/// Custom networks, and the calls of Kontiki's own tools.
 impl Client {
     /// Like [`Client::connect_with`], but opens connections through a custom `Dial`.
     pub async fn connect_by(
@@ -230,7 +231,8 @@ impl Client {
         Self::over(shared, options)
     }
 
-    /// Returns the default label of a lock's holder: the host and the process id.
+    /// Returns the host and id of this process, such as `web-3[4711]`. By default, locks record it
+    /// as their holder.
     pub fn process_label(&self) -> Bytes {
         self.shared.process_label.clone()
     }

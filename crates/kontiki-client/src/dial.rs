@@ -48,7 +48,7 @@ pub trait Dial: Send + Sync + 'static {
     }
 
     /// Returns the addresses of a name, each of which [`Dial::dial`] accepts. The default knows
-    /// none. A new node calls it to learn whether a listed member is one machine.
+    /// none. Clients and new nodes call it to learn whether a name stands for several nodes.
     fn addresses_of_name(&self, addr: String) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
         let _ = addr;
         Box::pin(std::future::ready(Ok(Vec::new())))

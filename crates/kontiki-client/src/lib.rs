@@ -38,24 +38,20 @@
 //! - **Every call completes** within [`ClientOptions::timeout`]. Until then the client discovers
 //!   leaders, updates its partition map and retries, using exponential backoff with jitter and a
 //!   retry budget. A circuit breaker keeps it from waiting for an unreachable node.
-//!
-//! # Structure
-//!
-//! Each folder depends only on those below it:
-//!
-//! ```text
-//!   admin  error  rpc  toolkit    re-export what operators, error handlers, nodes and recipes use
-//!   client/      user keys, public errors, token; scans, changes, watches, leases, operator calls
-//!   remote/      an endpoint over gRPC: connection, shared stream, circuit breaker      (the local endpoint is in kontiki-server)
-//!   router/      locate (map_cache) -> choose (leaders, replicas) -> send -> retry -> again
-//!   places       limits the reads of each partition that are in flight
-//!   endpoint/    the interface to one node, and the table that defines each call
-//!   dial/        the network abstraction; distinguishes a slow connection from a dead one
-//!   options
-//! ```
-//!
-//! **Invariant:** the only clock is `tokio::time`, the only source of randomness is one seeded
-//! generator, and only [`dial::TcpDial`] opens sockets.
+
+// Each folder depends only on those below it:
+//
+//   admin  error  rpc  toolkit    re-export what operators, error handlers, nodes and recipes use
+//   client/      user keys, public errors, token; scans, changes, watches, leases, operator calls
+//   remote/      an endpoint over gRPC: connection, shared stream, circuit breaker      (the local endpoint is in kontiki-server)
+//   router/      locate (map_cache) -> choose (leaders, replicas) -> send -> retry -> again
+//   places       limits the reads of each partition that are in flight
+//   endpoint/    the interface to one node, and the table that defines each call
+//   dial/        the network abstraction; distinguishes a slow connection from a dead one
+//   options
+//
+// Invariant: the only clock is `tokio::time`, the only source of randomness is one seeded
+// generator, and only `dial::TcpDial` opens sockets.
 
 pub mod admin;
 mod client;

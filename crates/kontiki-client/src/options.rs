@@ -7,7 +7,7 @@ use kontiki_types::{Error, ErrorKind};
 use rand::RngExt as _;
 use rand::rand_core::UnwrapErr;
 
-/// Settings of a [`crate::Client`].
+/// The timeouts, retries and credentials of a [`Client`](crate::Client).
 #[derive(Clone, Debug, PartialEq)]
 pub struct ClientOptions {
     /// The timeout of a whole call, including all retries. For a scan it applies to each page.

@@ -52,17 +52,19 @@
 //!
 //! [`Node::open`] listens on no port. For a cluster of three, give each node its `listen` address
 //! and the same [`NodeBuilder::member_addresses`]. A node that is not in that list joins the
-//! cluster. A program that only connects to a cluster needs just the crate `kontiki-client`. This
-//! crate re-exports the other Kontiki crates and has no code of its own.
+//! cluster. A program that only connects to a cluster needs just the crate `kontiki-client`.
 //!
-//! The feature `etcd` lets a node serve etcd clients: see [`NodeBuilder::etcd`].
+//! # Cargo features
 //!
-//! The feature `aws-lc-rs` makes TLS use rustls's own crypto provider instead of Graviola. Enable
-//! it unless your program uses rustls with `ring`.
-//!
-//! The feature `testing`, meant for `dev-dependencies`, adds the module `testing`. It has a node in
-//! memory for ordinary tests, and runs a whole cluster inside one test, with simulated time and
-//! fault injection.
+//! | feature | effect |
+//! |---|---|
+//! | `recipes` | adds the module `recipes`, with tables, locks, elections and a queue |
+//! | `schedules` | adds `recipes` with `Queue::every`, for periodic jobs |
+//! | `console` | adds the module `console`, a read-only web console |
+//! | `etcd` | lets a node serve etcd clients: see [`NodeBuilder::etcd`] |
+//! | `uuid` | lets a `uuid::Uuid` be part of a [`Key`] |
+//! | `aws-lc-rs` | makes TLS use rustls's own crypto provider instead of Graviola; enable it unless your program uses rustls with `ring` |
+//! | `testing` | adds the module `testing`, for `dev-dependencies`: a node in memory, and a whole cluster inside one test, with simulated time and fault injection |
 
 pub use kontiki_client::{
     AddRefusal, Branch, Bytes, Certificates, Client, ClientOptions, DecodeKey, Deletion, Dial,
@@ -77,14 +79,14 @@ pub use kontiki_server::{
     RaftOptions, RocksOptions, env,
 };
 
-/// What operators and their tools use: the cluster's nodes and partitions, their status and
-/// problems, and the directory of a stopped node. The calls are methods of [`Client`].
+/// The types for inspecting and changing a cluster's nodes, partitions and settings. The calls that
+/// use them are methods of [`Client`]. Only `offline` works on a stopped node's directory.
 pub mod admin {
     pub use kontiki_client::admin::*;
     pub use kontiki_server::offline;
 }
 
-/// What a custom [`Dial`] builds on.
+/// The connection trait and the default TCP dialler, for implementing a custom [`Dial`].
 pub mod dial {
     pub use kontiki_client::dial::{Io, TcpDial};
 }

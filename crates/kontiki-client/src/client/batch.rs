@@ -371,6 +371,7 @@ fn life_of(lease: &Lease) -> Box<Life<Bytes>> {
     Box::new(Life::Lease { lease: lease.id(), at: stored(lease.at()) })
 }
 
+#[doc(hidden)]
 impl From<Write<Bytes>> for WriteBatch {
     /// Converts a write with internal keys to a batch. The write's namespace, epoch and request id
     /// are dropped.

@@ -68,6 +68,7 @@ impl ChangesOptions {
     }
 }
 
+#[doc(hidden)]
 impl TryFrom<v1::ChangesRequest> for ChangesOptions {
     type Error = Reject;
 
@@ -85,7 +86,9 @@ impl TryFrom<v1::ChangesRequest> for ChangesOptions {
 
 /// Changes.
 impl Client {
-    /// Reads the changes since a version, in key order, page by page, all at one version.
+    /// Reads the newest write of each key that has changed since a version, for an incremental
+    /// backup. The pages are in key order, and all read at one version. The stream ends after an
+    /// error.
     pub fn changes(
         &self,
         options: ChangesOptions,
@@ -110,9 +113,9 @@ impl Client {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ChangesPage {
-    /// The changes, with user keys, in key order. May be empty.
+    /// The changes, in key order. May be empty.
     pub changes: Vec<Change>,
-    /// The user key at which the next page starts, or `None` on the last page.
+    /// The key at which the next page starts, or `None` on the last page.
     pub resume: Option<Bytes>,
     /// The version at which the page was read.
     pub version: Version,

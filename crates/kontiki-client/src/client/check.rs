@@ -22,8 +22,8 @@ pub struct ReplicaCheck {
 
 impl ReplicaCheck {
     /// Replaces the replicas that differ from a majority by copies of the majority's. **This
-    /// deletes the writes that only they hold,** as after most nodes were started on snapshots of
-    /// their volumes.
+    /// deletes the writes that only they hold.** Such writes exist if most nodes were started on
+    /// older snapshots of their volumes.
     pub fn discard_diverged(self) -> Self {
         Self { discard_diverged: true, ..self }
     }

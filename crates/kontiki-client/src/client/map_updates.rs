@@ -17,8 +17,8 @@ use crate::router::Call;
 use crate::router::peers::Connect;
 
 /// The delay before a new client subscribes to map changes. Most clients that exit sooner make only
-/// one call and need no updates. This is also the polling interval for clusters that do not support
-/// watches.
+/// one call and need no updates. This is also the polling interval while no subscription can be
+/// opened.
 const ASK_EVERY: Duration = Duration::from_secs(5);
 /// How long the client stays subscribed to one node before it chooses a node again. The time is
 /// limited because a node that is isolated from the others would never send an update.

@@ -13,8 +13,9 @@ use crate::endpoint::request::{ChangeBoundary, ChangeSettings};
 /// Splits and merges.
 impl Client {
     /// Splits a partition so that a new partition starts at `key`. The split key may be at most
-    /// `limits::SPLIT_KEY_BYTES_MAX` bytes long. A key among the future entries of a lock or a
-    /// queue is refused as `Invalid`.
+    /// `limits::SPLIT_KEY_BYTES_MAX` bytes long. A key among those that future
+    /// [appends](crate::WriteBatch::append) to a prefix would create, as for a lock or a queue, is
+    /// refused as `Invalid`.
     ///
     /// Automatic merges never remove this boundary. Reads and writes continue during the split, and
     /// the call is idempotent.

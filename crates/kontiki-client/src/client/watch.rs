@@ -60,8 +60,8 @@ pub struct Update {
     pub restarts: bool,
 }
 
-/// A stream that yields at least one update per second. It ends only after an error. Dropping it
-/// cancels the watch.
+/// The stream of updates from [`Client::watch`]. It yields at least one per second, and ends only
+/// after an error. Dropping it cancels the watch.
 #[must_use = "a watch delivers nothing unless it is polled"]
 pub struct Watch {
     /// The mutex is never locked. It only makes the watch `Sync`.

@@ -111,7 +111,8 @@ impl Client {
         self.router().ttl(&key, self.call()).await.map_err(|error| self.failed(error))
     }
 
-    /// Returns one page of [`Client::leases`]. A lease whose `ttl_ms` is 0 has ended.
+    /// Returns one page of [`Client::leases`], or one lease, as `listing` selects. A lease whose
+    /// `ttl_ms` is 0 has ended.
     pub async fn list_leases(&self, listing: Listing) -> Result<Vec<LeaseStatus>, Error> {
         self.router()
             .leases(&KeyRange::namespace(self.namespace), listing, self.call())

@@ -170,6 +170,7 @@ impl WatchOptions {
     }
 }
 
+#[doc(hidden)]
 impl TryFrom<&v1::CreateWatch> for WatchOptions {
     type Error = Reject;
 
