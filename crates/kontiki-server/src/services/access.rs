@@ -11,26 +11,20 @@ use kontiki_types::access::Need;
 use kontiki_types::{Reject, encoding, limits};
 use tonic::Status;
 
-use super::table::{Call, Method, Table};
+use super::table::{Call, Method};
 use super::{client_failed, failed, space_of};
 
-#[derive(Clone)]
-pub(super) struct Access;
-
-impl Table for Access {
-    const NAME: &'static str = "kontiki.v1.Access";
-    const METHODS: &'static [Method] = &[
-        Method::new("Access/Users", Need::Known, |call| call.unary(users)),
-        Method::new("Access/Change", Need::Known, |call| call.unary(change)),
-        Method::new("Access/AwaitRules", Need::Known, |call| call.unary(await_rules)),
-        Method::new("Access/CheckWrite", Need::Known, |call| call.unary(check_write)),
-        Method::new("Access/Refusals", Need::Admin, |call| call.unary(refusals)),
-        Method::new("Access/RevokedKeys", Need::Admin, |call| call.unary(revoked_keys)),
-        Method::new("Access/Audit", Need::Admin, |call| call.streaming(audit)),
-        Method::new("Access/Logins", Need::Known, |call| call.unary(logins)),
-        Method::new("Access/ChangeLogins", Need::Admin, |call| call.unary(change_logins)),
-    ];
-}
+pub(super) const METHODS: &[Method] = &[
+    Method::new("Access/Users", Need::Known, |call| call.unary(users)),
+    Method::new("Access/Change", Need::Known, |call| call.unary(change)),
+    Method::new("Access/AwaitRules", Need::Known, |call| call.unary(await_rules)),
+    Method::new("Access/CheckWrite", Need::Known, |call| call.unary(check_write)),
+    Method::new("Access/Refusals", Need::Admin, |call| call.unary(refusals)),
+    Method::new("Access/RevokedKeys", Need::Admin, |call| call.unary(revoked_keys)),
+    Method::new("Access/Audit", Need::Admin, |call| call.streaming(audit)),
+    Method::new("Access/Logins", Need::Known, |call| call.unary(logins)),
+    Method::new("Access/ChangeLogins", Need::Admin, |call| call.unary(change_logins)),
+];
 
 async fn users(call: Call, asked: v1::UsersRequest) -> Result<v1::UsersResponse, Status> {
     Ok(call.ask(GetUsers { with_users: !asked.without_users }, asked.local_only).await?.into())

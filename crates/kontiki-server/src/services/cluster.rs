@@ -6,34 +6,27 @@ use kontiki_client::rpc::request::{
 use kontiki_client::rpc::{ClusterChange, Endpoint as _, Join};
 use kontiki_proto::{CLUSTER_METADATA, convert, v1};
 use kontiki_types::access::Need;
-use kontiki_types::{NodeId, PartitionId, Reject, ReplicaId, address, limits};
+use kontiki_types::{NodeId, PartitionId, Reject, ReplicaId, address};
 use tonic::{Response, Status};
 
-use super::table::{Call, Method, Table};
+use super::table::{Call, Method};
 use super::{client_failed, failed};
 use crate::state;
 
-#[derive(Clone)]
-pub(super) struct Cluster;
-
-impl Table for Cluster {
-    const NAME: &'static str = "kontiki.v1.Cluster";
-    const METHODS: &'static [Method] = &[
-        Method::new("Cluster/Partitions", Need::Map, |call| call.unary_with_metadata(partitions)),
-        Method::new("Cluster/Status", Need::Observe, |call| call.unary(status)),
-        Method::new("Cluster/Nodes", Need::Observe, |call| call.unary(nodes)),
-        Method::new("Cluster/Join", Need::Node, |call| call.unary(join)),
-        Method::new("Cluster/TransferLeader", Need::Admin, |call| call.unary(transfer_leader)),
-        Method::new("Cluster/ChangeReplicas", Need::Admin, |call| call.unary(change_replicas)),
-        Method::new("Cluster/Decommission", Need::Admin, |call| call.unary(decommission)),
-        Method::new("Cluster/RemoveNode", Need::Admin, |call| call.unary(remove_node)),
-        Method::new("Cluster/Readmit", Need::Admin, |call| call.unary(readmit)),
-        Method::new("Cluster/Readmissions", Need::Map, |call| call.unary(readmissions)),
-        Method::new("Cluster/Replication", Need::Observe, |call| call.unary(replication)),
-        Method::new("Cluster/SetReplicas", Need::Admin, |call| call.unary(set_replicas)),
-    ];
-    const MESSAGE_BYTES_MAX: Option<usize> = Some(limits::MESSAGE_BYTES_MAX);
-}
+pub(super) const METHODS: &[Method] = &[
+    Method::new("Cluster/Partitions", Need::Map, |call| call.unary_with_metadata(partitions)),
+    Method::new("Cluster/Status", Need::Observe, |call| call.unary(status)),
+    Method::new("Cluster/Nodes", Need::Observe, |call| call.unary(nodes)),
+    Method::new("Cluster/Join", Need::Node, |call| call.unary(join)),
+    Method::new("Cluster/TransferLeader", Need::Admin, |call| call.unary(transfer_leader)),
+    Method::new("Cluster/ChangeReplicas", Need::Admin, |call| call.unary(change_replicas)),
+    Method::new("Cluster/Decommission", Need::Admin, |call| call.unary(decommission)),
+    Method::new("Cluster/RemoveNode", Need::Admin, |call| call.unary(remove_node)),
+    Method::new("Cluster/Readmit", Need::Admin, |call| call.unary(readmit)),
+    Method::new("Cluster/Readmissions", Need::Map, |call| call.unary(readmissions)),
+    Method::new("Cluster/Replication", Need::Observe, |call| call.unary(replication)),
+    Method::new("Cluster/SetReplicas", Need::Admin, |call| call.unary(set_replicas)),
+];
 
 async fn partitions(
     call: Call,

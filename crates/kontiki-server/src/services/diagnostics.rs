@@ -8,21 +8,15 @@ use kontiki_types::{Reject, encoding};
 use tonic::Status;
 
 use super::failed;
-use super::table::{Call, Method, Table};
+use super::table::{Call, Method};
 use crate::state::status;
 
-#[derive(Clone)]
-pub(super) struct Diagnostics;
-
-impl Table for Diagnostics {
-    const NAME: &'static str = "kontiki.v1.Diagnostics";
-    const METHODS: &'static [Method] = &[
-        Method::new("Diagnostics/Problems", Need::Observe, |call| call.unary(problems)),
-        Method::new("Diagnostics/SlowCalls", Need::Observe, |call| call.unary(slow_calls)),
-        Method::new("Diagnostics/CheckSpan", Need::Admin, |call| call.unary(check_span)),
-        Method::new("Diagnostics/CheckPage", Need::Node, |call| call.unary(check_page)),
-    ];
-}
+pub(super) const METHODS: &[Method] = &[
+    Method::new("Diagnostics/Problems", Need::Observe, |call| call.unary(problems)),
+    Method::new("Diagnostics/SlowCalls", Need::Observe, |call| call.unary(slow_calls)),
+    Method::new("Diagnostics/CheckSpan", Need::Admin, |call| call.unary(check_span)),
+    Method::new("Diagnostics/CheckPage", Need::Node, |call| call.unary(check_page)),
+];
 
 async fn problems(call: Call, _: v1::ProblemsRequest) -> Result<v1::ProblemsResponse, Status> {
     Ok(status::own_problems(call.local.this()).into())

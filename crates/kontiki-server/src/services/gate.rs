@@ -6,32 +6,23 @@
 
 mod reauthorized;
 
-use std::convert::Infallible;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
 use futures::FutureExt as _;
-use futures::future::{BoxFuture, Either, ready};
 use http::header::{CONTENT_TYPE, ORIGIN};
-use http::{Method, Request, Response};
-use kontiki_proto::{ATTEMPT_METADATA, CALLER_METADATA, EXPLAIN_METADATA, error};
+use http::{Method, Request};
+use kontiki_proto::{ATTEMPT_METADATA, CALLER_METADATA, EXPLAIN_METADATA};
 use kontiki_types::access::{Caller, Need, OnBehalf};
 use kontiki_types::{CallError, Reject, browser};
 use tonic::Status;
 use tonic::body::Body;
-use tonic::codegen::Service;
 use tonic::metadata::MetadataMap;
 
 use self::reauthorized::Reauthorized;
-use super::access::Access;
-use super::cluster::Cluster;
-use super::diagnostics::Diagnostics;
 use super::explain::{self, Explain};
-use super::leases::Leases;
-use super::namespaces::Namespaces;
-use super::partitioning::Partitioning;
-use super::routes::Routes;
-use super::table::{self, PACKAGE, Table as _};
+use super::routes::{Answer, Routes, refuse};
+use super::table::{self, PACKAGE};
+use super::{access, cluster, diagnostics, failed, leases, namespaces, partitioning};
 use crate::state::origin::Origin;
 use crate::state::this_node::ThisNode;
 use crate::transport::KEEP_ALIVE;
@@ -68,12 +59,12 @@ const METHODS: &[(&str, Need<'static>)] = &[
 
 /// The methods of the other services.
 const TABLES: &[&[table::Method]] = &[
-    Leases::METHODS,
-    Cluster::METHODS,
-    Diagnostics::METHODS,
-    Partitioning::METHODS,
-    Namespaces::METHODS,
-    Access::METHODS,
+    leases::METHODS,
+    cluster::METHODS,
+    diagnostics::METHODS,
+    partitioning::METHODS,
+    namespaces::METHODS,
+    access::METHODS,
 ];
 
 /// Returns each method of the `kontiki.v1` package, with the permission that it requires.
@@ -90,35 +81,55 @@ const PUBLIC: [&str; 3] = [
 
 /// Authorizes each gRPC call by its method before passing it to a service.
 #[derive(Clone)]
-pub(crate) struct Gate {
+pub(super) struct Gate {
     pub(super) this: ThisNode,
     pub(super) routes: Routes,
 }
 
-type GateFuture = Either<
-    <Routes as Service<Request<Body>>>::Future,
-    BoxFuture<'static, Result<Response<Body>, Infallible>>,
->;
-
-fn refuse(status: Status) -> GateFuture {
-    Either::Right(ready(Ok(status.into_http())).boxed())
-}
-
 impl Gate {
-    fn pass_public(&mut self, request: Request<Body>) -> GateFuture {
+    pub(super) fn call(&self, request: Request<Body>) -> Answer {
+        self.this.dormancy.wake();
+        if is_from_page(&request) {
+            return refuse(Status::permission_denied(browser::OTHER_ORIGIN));
+        }
+        let path = request.uri().path();
+        let Some(&row) =
+            path.strip_prefix(PACKAGE).and_then(|name| rows().find(|(method, _)| *method == name))
+        else {
+            let is_public = PUBLIC.iter().any(|service| path.starts_with(service));
+            return if is_public {
+                self.pass_public(request)
+            } else {
+                refuse(Status::unimplemented(""))
+            };
+        };
+        let origin = match named_origin(&request) {
+            Ok(origin) if self.this.authorizer.lags_behind(&origin) => origin,
+            Ok(origin) => return self.pass(request, origin, row),
+            Err(error) => return refuse(failed(error)),
+        };
+        let gate = self.clone();
+        Box::pin(async move {
+            match gate.this.authorizer.catch_up(&origin).await {
+                Ok(()) => gate.pass(request, origin, row).await,
+                Err(error) => refuse(failed(error)).await,
+            }
+        })
+    }
+
+    fn pass_public(&self, request: Request<Body>) -> Answer {
         let link = super::origin(request.extensions()).link;
         let Some(stranger) =
             link.filter(|link| self.this.access.is_closed() && link.admitted.get().is_none())
         else {
-            return Either::Left(self.routes.call(request));
+            return self.routes.call(request);
         };
         match stranger.public_calls.clone().try_acquire_owned() {
-            Ok(place) => Either::Right(
-                self.routes
-                    .call(request)
-                    .map(|answer| Ok(super::relay::holding(answer?, place)))
-                    .boxed(),
-            ),
+            Ok(place) => self
+                .routes
+                .call(request)
+                .map(|answer| Ok(super::relay::holding(answer?, place)))
+                .boxed(),
             Err(_) => refuse(Status::resource_exhausted(
                 "this connection has too many calls under way; end some",
             )),
@@ -126,11 +137,11 @@ impl Gate {
     }
 
     fn pass(
-        &mut self,
+        &self,
         mut request: Request<Body>,
         mut origin: Origin,
         (method, need): (&'static str, Need<'static>),
-    ) -> GateFuture {
+    ) -> Answer {
         let this = &self.this;
         let link = origin.link.as_deref();
         if let Some(link) =
@@ -140,7 +151,7 @@ impl Gate {
         }
         origin.is_counted = match this.authorizer.authorize_counting(&origin, method, need) {
             Ok(is_counted) => is_counted,
-            Err(error) => return refuse(error::to_status(&error)),
+            Err(error) => return refuse(failed(error)),
         };
 
         if let Some(link) = link {
@@ -178,12 +189,12 @@ impl Gate {
         }
 
         match span.filter(|span| !span.is_disabled()) {
-            None if explain == Explain::Nothing => Either::Left(self.routes.call(request)),
-            span => Either::Right(explain::observed(
+            None if explain == Explain::Nothing => self.routes.call(request),
+            span => explain::observed(
                 self.routes.call(request),
                 span.unwrap_or_else(tracing::Span::none),
                 explain,
-            )),
+            ),
         }
     }
 }
@@ -217,46 +228,6 @@ fn named_origin(request: &Request<Body>) -> Result<Origin, CallError> {
         Reject::invalid(format!("the metadata {CALLER_METADATA} is not valid base64; leave it out"))
     })?;
     Ok(origin.naming(Arc::new(OnBehalf::decode(&bytes)?)))
-}
-
-impl Service<Request<Body>> for Gate {
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = GateFuture;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: Request<Body>) -> GateFuture {
-        self.this.dormancy.wake();
-        if is_from_page(&request) {
-            return refuse(Status::permission_denied(browser::OTHER_ORIGIN));
-        }
-        let path = request.uri().path();
-        let Some(&row) =
-            path.strip_prefix(PACKAGE).and_then(|name| rows().find(|(method, _)| *method == name))
-        else {
-            let is_public = PUBLIC.iter().any(|service| path.starts_with(service));
-            return if is_public {
-                self.pass_public(request)
-            } else {
-                refuse(Status::unimplemented(""))
-            };
-        };
-        let origin = match named_origin(&request) {
-            Ok(origin) if self.this.authorizer.lags_behind(&origin) => origin,
-            Ok(origin) => return self.pass(request, origin, row),
-            Err(error) => return refuse(error::to_status(&error)),
-        };
-        let mut gate = self.clone();
-        Either::Right(Box::pin(async move {
-            match gate.this.authorizer.catch_up(&origin).await {
-                Ok(()) => gate.pass(request, origin, row).await,
-                Err(error) => refuse(error::to_status(&error)).await,
-            }
-        }))
-    }
 }
 
 #[cfg(test)]

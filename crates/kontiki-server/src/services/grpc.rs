@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use http::{HeaderName, Request, Response};
+use http::{HeaderMap, HeaderName, Request, Response};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto::Builder;
@@ -28,22 +28,17 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 use tonic::body::Body;
-use tonic::codegen::Service as _;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-use super::access::Access;
-use super::cluster::Cluster;
-use super::diagnostics::Diagnostics;
-use super::leases::Leases;
-use super::namespaces::Namespaces;
-use super::partitioning::Partitioning;
-use super::routes::Routes;
-use super::table::TableServer;
-use crate::local::Local;
-use crate::services::{
-    Gate, KvService, NodeService, PeerService, Relay, only_this_cluster, only_this_founded_cluster,
+use super::gate::Gate;
+use super::peer::PeerService;
+use super::routes::{Route, Routes, generated, refuse};
+use super::{
+    NodeService, access, cluster, diagnostics, leases, metered, namespaces, only_this_cluster,
+    only_this_founded_cluster, partitioning, relay, table,
 };
+use crate::local::Local;
 use crate::state::origin::{Link, Origin};
 use crate::state::this_node::ThisNode;
 use crate::transport::incoming::Incoming;
@@ -89,48 +84,37 @@ impl Services {
 
         // Tools from before 2023 know the reflection protocol only as `v1alpha`.
         let reflection_v1alpha = reflection().build_v1alpha().map_err(refused)?;
-        let also_while_founding = only_this_cluster(this.clone());
-        let only_this_cluster = only_this_founded_cluster(this.clone());
-        let local = Local::new(this.clone());
-        let kv = KvServer::new(KvService::new(local.clone(), client.clone()))
+
+        let service = NodeService { local: Local::new(this.clone()), client };
+        let kv = KvServer::new(service.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(ANSWER_BYTES_MAX);
-
-        let pinned = PinnedServer::new(KvService::new(local.clone(), client.clone()))
-            .max_decoding_message_size(LOG_RECORD_BYTES_MAX);
-        let pinned = Relay::new(pinned, &this, &peers);
-        let service = NodeService { local, client };
-        let access = Relay::new(TableServer::new(Access, &service), &this, &peers);
-        let partitioning = Relay::new(TableServer::new(Partitioning, &service), &this, &peers);
-
+        let pinned =
+            PinnedServer::new(service.clone()).max_decoding_message_size(LOG_RECORD_BYTES_MAX);
         let watch = WatchServer::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let watch = Relay::new(watch, &this, &peers);
-        let leases = Relay::new(TableServer::new(Leases, &service), &this, &peers);
-        let namespaces = Relay::new(TableServer::new(Namespaces, &service), &this, &peers);
-        let cluster = TableServer::new(Cluster, &service);
-
-        let kv = Relay::new(kv, &this, &peers);
-        let cluster = Relay::new(cluster, &this, &peers);
-        let diagnostics = Relay::new(TableServer::new(Diagnostics, &service), &this, &peers);
-        let peer = PeerServer::new(PeerService { this: this.clone(), peers })
+        let cluster =
+            table::route("kontiki.v1.Cluster", cluster::METHODS, Some(MESSAGE_BYTES_MAX), &service);
+        let peer = PeerServer::new(PeerService { this: this.clone(), peers: peers.clone() })
             .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
-        let routes = Routes::default()
-            .with(kv, only_this_cluster.clone())
-            .with(pinned, only_this_cluster.clone())
-            .with(leases, only_this_cluster.clone())
-            .with(watch, only_this_cluster.clone())
-            .with(access, only_this_cluster.clone())
-            .with(partitioning, only_this_cluster.clone())
-            .with(namespaces, only_this_cluster.clone())
-            .with(diagnostics, only_this_cluster)
-            .with(cluster, also_while_founding)
-            .with(peer, |_| Ok(()))
-            .with(health_service.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX), |_| Ok(()))
-            .with(reflection_v1.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX), |_| Ok(()))
-            .with(reflection_v1alpha.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX), |_| {
-                Ok(())
-            });
+
+        let once_founded = |route| for_clients(route, only_this_founded_cluster, &this, &peers);
+        let table = |name, methods| table::route(name, methods, None, &service);
+        let routes = Routes(Arc::new([
+            once_founded(generated(kv)),
+            once_founded(generated(pinned)),
+            once_founded(table("kontiki.v1.Leases", leases::METHODS)),
+            once_founded(generated(watch)),
+            once_founded(table("kontiki.v1.Access", access::METHODS)),
+            once_founded(table("kontiki.v1.Partitioning", partitioning::METHODS)),
+            once_founded(table("kontiki.v1.Namespaces", namespaces::METHODS)),
+            once_founded(table("kontiki.v1.Diagnostics", diagnostics::METHODS)),
+            for_clients(cluster, only_this_cluster, &this, &peers),
+            generated(peer),
+            generated(health_service.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX)),
+            generated(reflection_v1.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX)),
+            generated(reflection_v1alpha.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX)),
+        ]));
 
         let http2 = this
             .buffers
@@ -161,6 +145,26 @@ impl Services {
         tasks.close();
         tasks.wait().await;
     }
+}
+
+/// Puts three steps before a service: `check` of the metadata, the relay to other nodes, and the
+/// memory budget.
+fn for_clients(
+    (name, service): Route,
+    check: fn(&ThisNode, &HeaderMap) -> Result<(), Status>,
+    this: &ThisNode,
+    peers: &Arc<Peers>,
+) -> Route {
+    let this = this.clone();
+    let peers = peers.clone();
+    let serve = move |request: Request<Body>| {
+        let here = |request| metered::serve(this.buffers.as_deref(), request, &service);
+        match check(&this, request.headers()) {
+            Ok(()) => relay::serve(&this, &peers, request, here),
+            Err(status) => refuse(status),
+        }
+    };
+    (name, Box::new(serve))
 }
 
 /// Serves a connection until it closes. Once `stopped` is cancelled, it accepts no more calls.
@@ -197,7 +201,7 @@ async fn serve_connection(
 
 /// Serves a call. It is cancelled if its response has not begun by the caller's deadline.
 async fn answer(
-    mut gate: Gate,
+    gate: Gate,
     caller: Arc<Origin>,
     mut request: Request<hyper::body::Incoming>,
 ) -> Result<Response<Body>, Infallible> {

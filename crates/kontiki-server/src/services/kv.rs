@@ -17,11 +17,10 @@ mod pages;
 mod table_marks;
 
 use std::future::Future;
-use std::pin::Pin;
 use std::time::Duration;
 
 use futures::stream::{self, BoxStream};
-use futures::{FutureExt as _, Stream, StreamExt, TryFutureExt as _};
+use futures::{FutureExt as _, StreamExt, TryFutureExt as _};
 use kontiki_client::admin::ChangesOptions;
 use kontiki_client::rpc::request::{AdvanceClock, ListTransactions, OpenSession};
 use kontiki_client::rpc::{Endpoint as _, EndpointExt as _};
@@ -42,8 +41,7 @@ use self::answers::Answers;
 use super::held::Holding;
 use super::implement::implement;
 use super::metered::{Calls, Undecoded};
-use super::{client_failed, failed, names_caller, origin, space_of, time_for};
-use crate::local::Local;
+use super::{NodeService, client_failed, failed, names_caller, origin, space_of, time_for};
 use crate::state::admission::ForwardPlace;
 use crate::state::buffers::{Hold, SMALL_REQUEST_BYTES_MAX};
 use crate::state::origin::Origin;
@@ -52,13 +50,6 @@ use crate::state::origin::Origin;
 /// request.
 const ITEM_FRAMING_BYTES: usize = 6;
 
-/// `kontiki.v1.Kv`. Cheap to clone.
-#[derive(Clone)]
-pub(crate) struct KvService {
-    local: Local,
-    client: Client,
-}
-
 /// Converts a request's route, or rejects the request if it has none.
 fn route_of(route: Option<v1::Route>) -> Result<Route, Status> {
     route
@@ -66,15 +57,13 @@ fn route_of(route: Option<v1::Route>) -> Result<Route, Status> {
         .ok_or_else(|| failed(Reject::invalid("the request has no route")))
 }
 
-impl KvService {
-    /// Serves this node's replicas through `local`, and everything else through `client`.
-    pub(crate) fn new(local: Local, client: Client) -> Self {
-        Self { local, client }
-    }
-
-    /// Returns a copy of the service that acts for a request's caller.
-    fn caller<T>(&self, request: &Request<T>) -> Self {
-        self.called_from(origin(request.extensions()))
+impl NodeService {
+    /// Takes a request apart: the service that acts for its caller, its message, and its timeout.
+    #[inline]
+    fn accept<T>(&self, request: Request<T>) -> (Self, T, Duration) {
+        let service = self.called_from(origin(request.extensions()));
+        let time = time_for(&request);
+        (service, request.into_inner(), time)
     }
 
     fn called_from(&self, origin: Origin) -> Self {
@@ -91,7 +80,7 @@ impl KvService {
         work.inspect(move |result| self.local.this().metrics.grpc(method, result))
     }
 
-    fn counted<T>(
+    pub(super) fn counted<T>(
         &self,
         method: &'static str,
         work: impl Future<Output = Result<T, Status>>,
@@ -243,21 +232,7 @@ impl KvService {
                 count: count_only.then_some(page.count),
             })
         });
-        Ok(self.until_stopped(pages::paced(self.local.this().clone(), (space.id(), place), pages)))
-    }
-
-    /// Wraps a stream so that it ends with an error if the node stops. Otherwise a caller would
-    /// mistake a partial result for a complete one.
-    fn until_stopped<T: Send + 'static>(
-        &self,
-        pages: impl Stream<Item = Result<T, Status>> + Send + 'static,
-    ) -> BoxStream<'static, Result<T, Status>> {
-        let ended = self.local.this().aborting.clone();
-        let ending = stream::once(async move {
-            ended.is_cancelled().then(|| Err(Status::unavailable("the node is stopping")))
-        });
-        let until_stopped = pages.take_until(self.local.this().aborting.clone().cancelled_owned());
-        until_stopped.chain(ending.filter_map(std::future::ready)).boxed()
+        Ok(pages::paced(self.local.this().clone(), (space.id(), place), pages))
     }
 
     async fn changes_page(
@@ -290,7 +265,7 @@ impl KvService {
                 snapshot_version: page.version.0,
             })
         });
-        Ok(self.until_stopped(pages::paced(self.local.this().clone(), (space.id(), place), pages)))
+        Ok(pages::paced(self.local.this().clone(), (space.id(), place), pages))
     }
 }
 
@@ -299,69 +274,61 @@ type Changed = BoxStream<'static, Result<v1::ChangesResponse, Status>>;
 
 implement!(
     #[async_trait]
-    impl Pinned for KvService {
+    impl Pinned for NodeService {
         async fn call(
             &self,
             request: Request<v1::PinnedRequest>,
         ) -> Result<Response<v1::PinnedResponse>, Status> {
-            let service = self.caller(&request);
-            let time = time_for(&request);
-            service.answer_pinned(request.into_inner(), time).await.map(Response::new)
+            let (service, request, time) = self.accept(request);
+            service.answer_pinned(request, time).await.map(Response::new)
         }
     }
 );
 
 implement!(
     #[async_trait]
-    impl Kv for KvService {
-        type ScanStream = Pin<Box<dyn Stream<Item = Result<v1::ScanResponse, Status>> + Send>>;
-        type ChangesStream =
-            Pin<Box<dyn Stream<Item = Result<v1::ChangesResponse, Status>> + Send>>;
+    impl Kv for NodeService {
+        type ScanStream = Scanned;
+        type ChangesStream = Changed;
         type StreamStream = Answers;
 
         async fn get(
             &self,
             request: Request<v1::GetRequest>,
         ) -> Result<Response<v1::GetResponse>, Status> {
-            let kv = self.caller(&request);
-            let time = time_for(&request);
-            kv.answer_get(request.into_inner(), time).await.map(Response::new)
+            let (kv, request, time) = self.accept(request);
+            kv.answer_get(request, time).await.map(Response::new)
         }
 
         async fn batch_get(
             &self,
             request: Request<v1::BatchGetRequest>,
         ) -> Result<Response<v1::BatchGetResponse>, Status> {
-            let kv = self.caller(&request);
-            let time = time_for(&request);
-            kv.answer_batch_get(request.into_inner(), time).await.map(Response::new)
+            let (kv, request, time) = self.accept(request);
+            kv.answer_batch_get(request, time).await.map(Response::new)
         }
 
         async fn put(
             &self,
             request: Request<v1::PutRequest>,
         ) -> Result<Response<v1::PutResponse>, Status> {
-            let kv = self.caller(&request);
-            let time = time_for(&request);
-            kv.answer_put(request.into_inner(), time).await.map(Response::new)
+            let (kv, request, time) = self.accept(request);
+            kv.answer_put(request, time).await.map(Response::new)
         }
 
         async fn delete(
             &self,
             request: Request<v1::DeleteRequest>,
         ) -> Result<Response<v1::DeleteResponse>, Status> {
-            let kv = self.caller(&request);
-            let time = time_for(&request);
-            kv.answer_delete(request.into_inner(), time).await.map(Response::new)
+            let (kv, request, time) = self.accept(request);
+            kv.answer_delete(request, time).await.map(Response::new)
         }
 
         async fn delete_range(
             &self,
             request: Request<v1::DeleteRangeRequest>,
         ) -> Result<Response<v1::DeleteRangeResponse>, Status> {
-            let kv = self.caller(&request);
-            let time = time_for(&request);
-            let mut request = request.into_inner();
+            let (kv, mut request, time) = self.accept(request);
             kv.counted("Kv/DeleteRange", async {
                 let space = kv.space(&mut request)?;
                 let (start, end) = (request.start.clone(), request.end.clone());
@@ -384,9 +351,7 @@ implement!(
             &self,
             request: Request<v1::DeletePrefixRequest>,
         ) -> Result<Response<v1::DeletePrefixResponse>, Status> {
-            let kv = self.caller(&request);
-            let time = time_for(&request);
-            let mut request = request.into_inner();
+            let (kv, mut request, time) = self.accept(request);
             kv.counted("Kv/DeletePrefix", async {
                 let space = kv.space(&mut request)?;
                 let (start, end) = convert::bounds_of_prefix(request.prefix).map_err(failed)?;
@@ -403,9 +368,7 @@ implement!(
             &self,
             request: Request<v1::ScanRequest>,
         ) -> Result<Response<Self::ScanStream>, Status> {
-            let kv = self.caller(&request);
-            let time = time_for(&request);
-            let mut request = request.into_inner();
+            let (kv, mut request, time) = self.accept(request);
             kv.counted("Kv/Scan", async {
                 let space = kv.space(&mut request)?;
                 if request.route.is_some() {
@@ -421,9 +384,7 @@ implement!(
             &self,
             request: Request<v1::ChangesRequest>,
         ) -> Result<Response<Self::ChangesStream>, Status> {
-            let kv = self.caller(&request);
-            let time = time_for(&request);
-            let mut request = request.into_inner();
+            let (kv, mut request, time) = self.accept(request);
             kv.counted("Kv/Changes", async {
                 let space = kv.space(&mut request)?;
                 if request.route.is_some() {
@@ -439,35 +400,31 @@ implement!(
             &self,
             request: Request<v1::WriteRequest>,
         ) -> Result<Response<v1::WriteResponse>, Status> {
-            let kv = self.caller(&request);
-            let time = time_for(&request);
-            kv.answer_write(request.into_inner(), time).await.map(Response::new)
+            let (kv, request, time) = self.accept(request);
+            kv.answer_write(request, time).await.map(Response::new)
         }
 
         async fn validate(
             &self,
             request: Request<v1::ValidateRequest>,
         ) -> Result<Response<v1::ValidateResponse>, Status> {
-            let kv = self.caller(&request);
-            let time = time_for(&request);
-            kv.answer_validate(request.into_inner(), time).await.map(Response::new)
+            let (kv, request, time) = self.accept(request);
+            kv.answer_validate(request, time).await.map(Response::new)
         }
 
         async fn step(
             &self,
             request: Request<v1::StepRequest>,
         ) -> Result<Response<v1::StepResponse>, Status> {
-            let kv = self.caller(&request);
-            let time = time_for(&request);
-            kv.answer_step(request.into_inner(), time).await.map(Response::new)
+            let (kv, request, time) = self.accept(request);
+            kv.answer_step(request, time).await.map(Response::new)
         }
 
         async fn transactions(
             &self,
             request: Request<v1::TransactionsRequest>,
         ) -> Result<Response<v1::TransactionsResponse>, Status> {
-            let kv = self.caller(&request);
-            let time = time_for(&request);
+            let (kv, _, time) = self.accept(request);
             kv.counted("Kv/Transactions", async {
                 let listed = kv.local.send(ListTransactions, time).await.map_err(failed)?;
                 Ok(v1::TransactionsResponse {
@@ -481,13 +438,10 @@ implement!(
             &self,
             request: Request<v1::OpenSessionRequest>,
         ) -> Result<Response<v1::OpenSessionResponse>, Status> {
-            let kv = self.caller(&request);
-            let time = time_for(&request);
-            let mut request = request.into_inner();
+            let (kv, mut request, time) = self.accept(request);
             kv.counted("Kv/OpenSession", async {
                 let space = kv.space(&mut request)?;
-                if request.route.is_some() {
-                    let route = route_of(request.route)?;
+                if let Some(route) = request.route.map(convert::route_from) {
                     let session =
                         kv.local.send(OpenSession { route }, time).await.map_err(failed)?;
                     return Ok(convert::open_session_response(kv.answerer(route), session));
@@ -508,16 +462,15 @@ implement!(
             &self,
             request: Request<v1::ClockRequest>,
         ) -> Result<Response<v1::ClockResponse>, Status> {
-            let kv = self.caller(&request);
-            let time = time_for(&request);
-            kv.answer_clock(request.into_inner(), time).await.map(Response::new)
+            let (kv, request, time) = self.accept(request);
+            kv.answer_clock(request, time).await.map(Response::new)
         }
 
         async fn stream(
             &self,
             request: Request<Streaming<v1::StreamRequest>>,
         ) -> Result<Response<Self::StreamStream>, Status> {
-            let mut kv = self.caller(&request);
+            let mut kv = self.called_from(origin(request.extensions()));
             let stated = request
                 .metadata()
                 .get(ROWS_BYTES_METADATA)
@@ -527,7 +480,7 @@ implement!(
             let body = request
                 .extensions()
                 .get::<Undecoded>()
-                .expect("invariant: the service is wrapped in `Metered`");
+                .expect("invariant: the service is called through `metered`");
             let calls = kv.calls_of(body);
             kv.counted("Kv/Stream", async { Ok(Answers::new(kv.clone(), calls)) }).await
         }

@@ -10,21 +10,15 @@ use kontiki_types::{Version, limits};
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
-use super::table::{Call, Method, Table};
+use super::table::{Call, Method};
 use super::{client_failed, failed, space_of};
 
-#[derive(Clone)]
-pub(super) struct Leases;
-
-impl Table for Leases {
-    const NAME: &'static str = "kontiki.v1.Leases";
-    const METHODS: &'static [Method] = &[
-        Method::new("Leases/Renew", Need::Known, |call| call.unary(renew)),
-        Method::new("Leases/List", Need::Known, |call| call.unary(list)),
-        Method::new("Leases/Lifetimes", Need::Known, |call| call.unary(lifetimes)),
-        Method::new("Leases/Ttl", Need::Known, |call| call.unary(ttl)),
-    ];
-}
+pub(super) const METHODS: &[Method] = &[
+    Method::new("Leases/Renew", Need::Known, |call| call.unary(renew)),
+    Method::new("Leases/List", Need::Known, |call| call.unary(list)),
+    Method::new("Leases/Lifetimes", Need::Known, |call| call.unary(lifetimes)),
+    Method::new("Leases/Ttl", Need::Known, |call| call.unary(ttl)),
+];
 
 /// Returns the client that forwards a call without a route, and that call's admission slot.
 fn forward(call: &Call, space: Space) -> Result<(Client, OwnedSemaphorePermit), Status> {

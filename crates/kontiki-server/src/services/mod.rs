@@ -26,27 +26,23 @@ mod watch;
 
 use std::time::Duration;
 
+use futures::stream::{self, BoxStream};
+use futures::{Stream, StreamExt as _};
 use kontiki_client::Client;
-
 use kontiki_proto::convert::Space;
 use kontiki_proto::convert::namespace::Namespaced;
 use kontiki_proto::{ATTEMPT_METADATA, CLUSTER_METADATA, error};
 use kontiki_types::access::Proof;
 use kontiki_types::{CallError, ClusterId, Error, Reject, Version};
-use tonic::{Request, Response, Status};
-
-pub(crate) use gate::Gate;
-pub(crate) use kv::KvService;
-pub(crate) use metered::Metered;
-pub(crate) use peer::PeerService;
-pub(crate) use relay::Relay;
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Status};
 
 use self::held::Holding;
 use crate::local::Local;
 use crate::state::origin::{Link, Origin};
 use crate::state::this_node::ThisNode;
 
-/// What every service but `Kv`, `Pinned` and `Peer` works with. Cheap to clone.
+/// What every service but `Peer` works with. Cheap to clone.
 #[derive(Clone)]
 struct NodeService {
     /// Serves the calls that this node can answer.
@@ -65,14 +61,20 @@ fn client_failed(error: Error) -> Status {
     error::error_to_status(&error)
 }
 
-/// Counts the result of a call in the metrics, and returns it as the response.
-fn counted<T>(
-    local: &Local,
-    method: &'static str,
-    result: Result<T, Status>,
-) -> Result<Response<T>, Status> {
-    local.this().metrics.grpc(method, &result);
-    result.map(Response::new)
+fn stopping() -> Status {
+    Status::unavailable("the node is stopping")
+}
+
+/// Ends a stream with an error once `stop` is cancelled. Otherwise a caller would mistake a partial
+/// result for a complete one.
+fn until_stopped<T: Send + 'static>(
+    stop: &CancellationToken,
+    items: impl Stream<Item = Result<T, Status>> + Send + 'static,
+) -> BoxStream<'static, Result<T, Status>> {
+    let stop = stop.clone();
+    let items = items.take_until(stop.clone().cancelled_owned());
+    let ending = stream::once(async move { stop.is_cancelled().then(|| Err(stopping())) });
+    items.chain(ending.filter_map(std::future::ready)).boxed()
 }
 
 /// Returns the origin of a request (its connection and callers), as recorded by the connection and
@@ -143,19 +145,18 @@ fn forwarding(client: &Client, local: &Local) -> Client {
 
 /// Rejects calls addressed to another cluster, before anything else is checked.
 pub(crate) fn only_this_cluster(
-    this: ThisNode,
-) -> impl Fn(&::http::HeaderMap) -> Result<(), Status> + Clone {
-    move |metadata| {
-        let Some(said) = metadata.get(CLUSTER_METADATA) else { return Ok(()) };
-        let asked = said.to_str().ok().and_then(ClusterId::parse);
-        let asked = asked.ok_or_else(|| {
-            Reject::invalid(format!(
-                "the metadata {CLUSTER_METADATA} is not a UUID; give the cluster's id or leave it \
+    this: &ThisNode,
+    metadata: &::http::HeaderMap,
+) -> Result<(), Status> {
+    let Some(said) = metadata.get(CLUSTER_METADATA) else { return Ok(()) };
+    let asked = said.to_str().ok().and_then(ClusterId::parse);
+    let asked = asked.ok_or_else(|| {
+        Reject::invalid(format!(
+            "the metadata {CLUSTER_METADATA} is not a UUID; give the cluster's id or leave it \
                  out"
-            ))
-        });
-        asked.and_then(|asked| this.own.check_cluster(Some(asked))).map_err(failed)
-    }
+        ))
+    });
+    asked.and_then(|asked| this.own.check_cluster(Some(asked))).map_err(failed)
 }
 
 /// Like [`only_this_cluster`], for the services that have streams or data. It also rejects calls
@@ -163,19 +164,15 @@ pub(crate) fn only_this_cluster(
 /// be that of a former cluster with the same members, and that cluster's clients must not open a
 /// stream that survives into the new cluster.
 pub(crate) fn only_this_founded_cluster(
-    this: ThisNode,
-) -> impl Fn(&::http::HeaderMap) -> Result<(), Status> + Clone {
-    let check_id = only_this_cluster(this.clone());
-    move |metadata| {
-        if this.own.is_id_provisional() && metadata.contains_key(CLUSTER_METADATA) {
-            let why = format!(
-                "{} does not know its cluster yet: the cluster is being created",
-                this.node
-            );
-            return Err(error::to_status(&CallError::unavailable(why)));
-        }
-        check_id(metadata)
+    this: &ThisNode,
+    metadata: &::http::HeaderMap,
+) -> Result<(), Status> {
+    if this.own.is_id_provisional() && metadata.contains_key(CLUSTER_METADATA) {
+        let why =
+            format!("{} does not know its cluster yet: the cluster is being created", this.node);
+        return Err(failed(CallError::unavailable(why)));
     }
+    only_this_cluster(this, metadata)
 }
 
 /// The timeout for callers that set no deadline.

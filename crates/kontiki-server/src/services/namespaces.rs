@@ -6,20 +6,14 @@ use kontiki_proto::v1;
 use kontiki_types::access::Need;
 use tonic::Status;
 
-use super::table::{Call, Method, Table};
+use super::table::{Call, Method};
 use super::{client_failed, failed};
 
-#[derive(Clone)]
-pub(super) struct Namespaces;
-
-impl Table for Namespaces {
-    const NAME: &'static str = "kontiki.v1.Namespaces";
-    const METHODS: &'static [Method] = &[
-        Method::new("Namespaces/List", Need::Known, |call| call.unary(list)),
-        Method::new("Namespaces/Change", Need::Admin, |call| call.unary(change)),
-        Method::new("Namespaces/Usage", Need::Node, |call| call.unary(usage)),
-    ];
-}
+pub(super) const METHODS: &[Method] = &[
+    Method::new("Namespaces/List", Need::Known, |call| call.unary(list)),
+    Method::new("Namespaces/Change", Need::Admin, |call| call.unary(change)),
+    Method::new("Namespaces/Usage", Need::Node, |call| call.unary(usage)),
+];
 
 async fn list(
     call: Call,

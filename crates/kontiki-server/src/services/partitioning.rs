@@ -7,22 +7,16 @@ use kontiki_types::reshape::Bound;
 use kontiki_types::{PartitionId, Reject, encoding};
 use tonic::Status;
 
-use super::table::{Call, Method, Table};
+use super::table::{Call, Method};
 use super::{client_failed, failed, space_of};
 
-#[derive(Clone)]
-pub(super) struct Partitioning;
-
-impl Table for Partitioning {
-    const NAME: &'static str = "kontiki.v1.Partitioning";
-    const METHODS: &'static [Method] = &[
-        Method::new("Partitioning/Report", Need::Observe, |call| call.unary(report)),
-        Method::new("Partitioning/Settings", Need::Observe, |call| call.unary(settings)),
-        Method::new("Partitioning/Split", Need::Admin, |call| call.unary(split)),
-        Method::new("Partitioning/Merge", Need::Admin, |call| call.unary(merge)),
-        Method::new("Partitioning/Step", Need::Node, |call| call.unary(step)),
-    ];
-}
+pub(super) const METHODS: &[Method] = &[
+    Method::new("Partitioning/Report", Need::Observe, |call| call.unary(report)),
+    Method::new("Partitioning/Settings", Need::Observe, |call| call.unary(settings)),
+    Method::new("Partitioning/Split", Need::Admin, |call| call.unary(split)),
+    Method::new("Partitioning/Merge", Need::Admin, |call| call.unary(merge)),
+    Method::new("Partitioning/Step", Need::Node, |call| call.unary(step)),
+];
 
 async fn report(call: Call, asked: v1::ReportRequest) -> Result<v1::ReportResponse, Status> {
     let settings = asked.settings.map(TryInto::try_into).transpose().map_err(failed)?;

@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use self::answers::Answers;
 use super::implement::implement;
-use super::origin;
+use super::{origin, stopping, until_stopped};
 use crate::cluster::replicas::replica;
 use crate::cluster::system::audit;
 use crate::state::foreign_pings::ForeignSender;
@@ -98,11 +98,8 @@ implement!(
             request: Request<Streaming<v1::PeerCalls>>,
         ) -> Result<Response<Self::ConverseStream>, Status> {
             let groups = self.this.replicas.groups().ok_or_else(stopping)?;
-            Ok(Response::new(self.until_stopped(Answers::new(
-                groups,
-                self.sender(&request),
-                request.into_inner(),
-            ))))
+            let answers = Answers::new(groups, self.sender(&request), request.into_inner());
+            Ok(Response::new(until_stopped(&self.this.stopping, answers)))
         }
 
         async fn open_replica(
@@ -252,20 +249,7 @@ impl PeerService {
                 async move { unreadable.lock().take().map(|error| Err(to_status(error))) },
             );
         let answers = answers.chain(refused.filter_map(std::future::ready));
-        Ok(Response::new(self.until_stopped(answers)))
-    }
-
-    /// Wraps a stream so that it ends with an error if the node stops, and is not mistaken for a
-    /// completed one.
-    fn until_stopped<T: Send + 'static>(
-        &self,
-        answers: impl Stream<Item = Result<T, Status>> + Send + 'static,
-    ) -> Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>> {
-        let token = self.this.stopping.clone();
-        let until_stopped = answers.take_until(token.clone().cancelled_owned());
-        let ending = stream::once(async move { token.is_cancelled().then(|| Err(stopping())) })
-            .filter_map(std::future::ready);
-        until_stopped.chain(ending).boxed()
+        Ok(Response::new(until_stopped(&self.this.stopping, answers)))
     }
 }
 
@@ -327,8 +311,4 @@ fn readable(
     read.take_while(|message| std::future::ready(message.is_some()))
         .filter_map(std::future::ready)
         .boxed()
-}
-
-fn stopping() -> Status {
-    Status::unavailable("the node is stopping")
 }

@@ -14,7 +14,6 @@
 //! number of responses that callers have stopped reading is limited separately, because unread data
 //! fills the flow control window of the one connection that all forwarded calls to a node share.
 
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -25,6 +24,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use http::{HeaderMap, Request, Response};
 use http_body::{Body as HttpBody, Frame};
+use http_body_util::BodyExt as _;
 use kontiki_proto::{CALLER_METADATA, NODE_METADATA, error};
 use kontiki_types::{CallError, NodeId, Reject, Retry};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
@@ -32,11 +32,11 @@ use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 use tonic::body::Body;
-use tonic::codegen::{BoxFuture, Service};
+use tonic::codegen::Service as _;
 use tonic::metadata::{MetadataMap, MetadataValue};
-use tonic::server::NamedService;
 
-use super::Metered;
+use super::failed;
+use super::routes::{Answer, refuse};
 use crate::state::paused::PausedStreams;
 use crate::state::this_node::ThisNode;
 use crate::transport::Peers;
@@ -44,23 +44,19 @@ use crate::transport::Peers;
 /// A caller that reads nothing of its response for this long counts as paused.
 const PAUSED_AFTER: Duration = Duration::from_secs(1);
 
-/// Wraps a service, and forwards the calls that are addressed to another node.
-#[derive(Clone)]
-pub(crate) struct Relay<S> {
-    service: S,
-    this: ThisNode,
-    peers: Arc<Peers>,
-}
-
-impl<S> Relay<Metered<S>> {
-    /// Serves this node's calls with `service`, within the memory budget, and forwards the others
-    /// over `peers`.
-    pub(crate) fn new(service: S, this: &ThisNode, peers: &Arc<Peers>) -> Self {
-        Self {
-            service: Metered::new(service, this.buffers.as_ref()),
-            this: this.clone(),
-            peers: peers.clone(),
-        }
+/// Forwards a call that is addressed to another node, and passes any other to `here`.
+pub(super) fn serve(
+    this: &ThisNode,
+    peers: &Arc<Peers>,
+    request: Request<Body>,
+    here: impl FnOnce(Request<Body>) -> Answer,
+) -> Answer {
+    match meant_for(request.headers()) {
+        Ok(Some(to)) if to != this.node => pass_on(this.clone(), peers.clone(), to, request)
+            .map(|answer| Ok(answer.unwrap_or_else(|error| failed(error).into_http())))
+            .boxed(),
+        Ok(_) => here(request),
+        Err(reject) => refuse(failed(reject)),
     }
 }
 
@@ -158,7 +154,11 @@ impl HttpBody for Relayed {
 
 /// Wraps a response so that it holds a permit until it ends.
 pub(super) fn holding(answer: Response<Body>, place: OwnedSemaphorePermit) -> Response<Body> {
-    answer.map(|body| Body::new(PermitBody { body, _place: place }))
+    let holder = move |status| {
+        let _held = &place;
+        status
+    };
+    answer.map(|body| Body::new(body.map_err(holder)))
 }
 
 /// Returns the node that a call's metadata names as the recipient, if any.
@@ -171,65 +171,6 @@ fn meant_for(headers: &HeaderMap) -> Result<Option<NodeId>, Reject> {
         ))
     };
     number.map(|number| Some(NodeId(number))).ok_or_else(wrong)
-}
-
-impl<S: NamedService> NamedService for Relay<S> {
-    const NAME: &'static str = S::NAME;
-}
-
-impl<S> Service<Request<Body>> for Relay<S>
-where
-    S: Service<
-            Request<Body>,
-            Response = Response<Body>,
-            Error = Infallible,
-            Future = BoxFuture<Response<Body>, Infallible>,
-        >,
-{
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = S::Future;
-
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        self.service.poll_ready(cx)
-    }
-
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let to = match meant_for(request.headers()) {
-            Ok(None) => return self.service.call(request),
-            Ok(Some(node)) if node == self.this.node => return self.service.call(request),
-            Ok(Some(node)) => node,
-            Err(reject) => {
-                return async move { Ok(error::to_status(&reject.into()).into_http()) }.boxed();
-            }
-        };
-        let passed = pass_on(self.this.clone(), self.peers.clone(), to, request);
-        passed
-            .map(|answer| Ok(answer.unwrap_or_else(|error| error::to_status(&error).into_http())))
-            .boxed()
-    }
-}
-
-/// A response body that releases its permit when it ends.
-struct PermitBody {
-    body: Body,
-    _place: OwnedSemaphorePermit,
-}
-
-impl HttpBody for PermitBody {
-    type Data = <Body as HttpBody>::Data;
-    type Error = <Body as HttpBody>::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
-        Pin::new(&mut self.body).poll_frame(cx)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
 }
 
 #[cfg(test)]

@@ -4,61 +4,40 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
-use http::{HeaderMap, Request, Response};
+use http::{Request, Response};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service};
 use tonic::server::NamedService;
 
-type Answer = BoxFuture<Response<Body>, Infallible>;
-type Handler = Arc<dyn Fn(Request<Body>) -> Answer + Send + Sync>;
+pub(super) type Answer = BoxFuture<Response<Body>, Infallible>;
+
+/// A service's name, and the function that serves its calls.
+pub(super) type Route = (&'static str, Box<dyn Fn(Request<Body>) -> Answer + Send + Sync>);
 
 /// Services by name, which are searched in order. Cheap to clone.
-#[derive(Clone, Default)]
-pub(crate) struct Routes(Arc<Vec<(&'static str, Handler)>>);
+#[derive(Clone)]
+pub(super) struct Routes(pub Arc<[Route]>);
 
 impl Routes {
-    /// Adds a service for the calls whose metadata passes `check`. The service must always be
-    /// ready, as generated ones are.
-    pub(super) fn with<S>(
-        mut self,
-        service: S,
-        check: impl Fn(&HeaderMap) -> Result<(), Status> + Send + Sync + 'static,
-    ) -> Self
-    where
-        S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future = Answer>,
-        S: NamedService + Clone + Send + Sync + 'static,
-    {
-        let handler: Handler =
-            Arc::new(move |request: Request<Body>| match check(request.headers()) {
-                Ok(()) => service.clone().call(request),
-                Err(status) => refuse(status),
-            });
-        Arc::make_mut(&mut self.0).push((S::NAME, handler));
-        self
-    }
-}
-
-fn refuse(status: Status) -> Answer {
-    Box::pin(std::future::ready(Ok(status.into_http())))
-}
-
-impl Service<Request<Body>> for Routes {
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = Answer;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: Request<Body>) -> Answer {
+    pub(super) fn call(&self, request: Request<Body>) -> Answer {
         let service = request.uri().path().split('/').nth(1);
         match self.0.iter().find(|(name, _)| Some(*name) == service) {
-            Some((_, handler)) => handler(request),
+            Some((_, serve)) => serve(request),
             None => refuse(Status::unimplemented("")),
         }
     }
+}
+
+/// Returns the route to a generated service. Such a service is always ready.
+pub(super) fn generated<S>(service: S) -> Route
+where
+    S: Service<Request<Body>, Future = Answer> + NamedService + Clone + Send + Sync + 'static,
+{
+    (S::NAME, Box::new(move |request| service.clone().call(request)))
+}
+
+pub(super) fn refuse(status: Status) -> Answer {
+    Box::pin(std::future::ready(Ok(status.into_http())))
 }

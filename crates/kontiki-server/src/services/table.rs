@@ -4,8 +4,6 @@
 //! All methods share one codec for encoded messages, because tonic's generated server compiles a
 //! whole transport for each.
 
-use std::convert::Infallible;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, ready};
@@ -18,10 +16,10 @@ use kontiki_proto::codec::{Encoded, Message};
 use kontiki_types::Bytes;
 use kontiki_types::access::Need;
 use tonic::body::Body;
-use tonic::codegen::Service;
-use tonic::server::{Grpc, NamedService, ServerStreamingService};
+use tonic::server::{Grpc, ServerStreamingService};
 use tonic::{Request, Response, Status};
 
+use super::routes::Route;
 use super::{NodeService, failed, forwarding, origin, time_for};
 use crate::local::Local;
 
@@ -30,14 +28,6 @@ pub(super) const PACKAGE: &str = "/kontiki.v1.";
 
 type Messages = BoxStream<'static, Result<Bytes, Status>>;
 type Served = BoxFuture<'static, Result<Response<Messages>, Status>>;
-
-/// A gRPC service.
-pub(super) trait Table: Clone {
-    const NAME: &'static str;
-    const METHODS: &'static [Method];
-    /// The limit for requests and responses, unless tonic's defaults apply.
-    const MESSAGE_BYTES_MAX: Option<usize> = None;
-}
 
 pub(super) struct Method {
     /// The method's name, and the permission that the gate requires for it.
@@ -144,35 +134,19 @@ fn only(message: &impl Message) -> Messages {
     stream::once(ready(Ok(encode(message)))).boxed()
 }
 
-/// Serves the methods of a table.
-#[derive(Clone)]
-pub(super) struct TableServer<T> {
-    node: NodeService,
-    _table: T,
-}
-
-impl<T: Table> TableServer<T> {
-    pub(super) fn new(table: T, node: &NodeService) -> Self {
-        Self { node: node.clone(), _table: table }
-    }
-}
-
-impl<T: Table> NamedService for TableServer<T> {
-    const NAME: &'static str = T::NAME;
-}
-
-impl<T: Table> Service<http::Request<Body>> for TableServer<T> {
-    type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        serve(self.node.clone(), T::METHODS, T::MESSAGE_BYTES_MAX, request).map(Ok).boxed()
-    }
+/// Returns the route to the service with these methods. `bytes_max` limits its requests and
+/// responses, unless tonic's defaults apply.
+pub(super) fn route(
+    name: &'static str,
+    methods: &'static [Method],
+    bytes_max: Option<usize>,
+    node: &NodeService,
+) -> Route {
+    let node = node.clone();
+    (
+        name,
+        Box::new(move |request| serve(node.clone(), methods, bytes_max, request).map(Ok).boxed()),
+    )
 }
 
 async fn serve(

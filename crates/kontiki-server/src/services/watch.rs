@@ -3,15 +3,17 @@
 mod source;
 mod stream;
 
+use std::future::ready;
+
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
 use kontiki_proto::v1::watch_server::Watch;
-use kontiki_proto::{convert, error, v1};
+use kontiki_proto::{convert, v1};
 use tonic::{Request, Response, Status, Streaming};
 
 use self::source::Sources;
 use super::implement::implement;
-use super::{NodeService, counted, origin};
+use super::{NodeService, failed, origin};
 
 implement!(
     #[async_trait]
@@ -27,11 +29,8 @@ implement!(
                 self.local.called_from(origin(request.extensions())),
                 self.client.clone(),
             );
-            counted(
-                &self.local,
-                "Watch/Stream",
-                Ok(stream::responses(sources, request.into_inner().boxed())),
-            )
+            let responses = stream::responses(sources, request.into_inner().boxed());
+            self.counted("Watch/Stream", ready(Ok(responses))).await
         }
 
         async fn partitions(
@@ -47,11 +46,7 @@ implement!(
                     &this.replicas.leaders(),
                 )
             });
-            counted(
-                &self.local,
-                "Watch/Partitions",
-                Ok(maps.map_err(|error| error::to_status(&error)).boxed()),
-            )
+            self.counted("Watch/Partitions", ready(Ok(maps.map_err(failed).boxed()))).await
         }
     }
 );

@@ -39,9 +39,9 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 use tracing::Instrument as _;
 
-use super::{KvService, failed};
+use super::failed;
 use crate::services::metered::{Arrival, Calls};
-use crate::services::{explain, time_within};
+use crate::services::{NodeService, explain, time_within};
 
 /// The maximum size of one response: the maximum message size minus the framing.
 const CARRIED_BYTES_MAX: usize = ANSWER_BYTES_MAX - 64;
@@ -66,7 +66,7 @@ pub(crate) struct Answers {
 
 impl Answers {
     /// Starts the loop that serves `requests`.
-    pub(super) fn new(service: KvService, requests: Calls) -> Self {
+    pub(super) fn new(service: NodeService, requests: Calls) -> Self {
         // The channel holds one message, ready for the connection's next poll. Later responses
         // accumulate for the next message.
         let (sender, messages) = mpsc::channel(1);
@@ -86,7 +86,7 @@ impl Stream for Answers {
 
 /// The state of the loop that serves one multiplexed stream.
 struct Work {
-    service: Arc<KvService>,
+    service: Arc<NodeService>,
     requests: Calls,
     /// Whether more requests may arrive on the stream.
     reading: bool,
@@ -114,7 +114,7 @@ struct Answered {
 }
 
 impl Work {
-    fn new(service: KvService, requests: Calls, messages: PollSender<Message>) -> Self {
+    fn new(service: NodeService, requests: Calls, messages: PollSender<Message>) -> Self {
         let stopping = Box::pin(service.local.this().stopping.clone().cancelled_owned());
         Self {
             service: Arc::new(service),

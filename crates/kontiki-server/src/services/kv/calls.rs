@@ -22,8 +22,9 @@ use kontiki_types::{
 };
 use tonic::Status;
 
-use super::{KvService, client_failed, failed, route_of};
+use super::{client_failed, failed, route_of};
 use crate::local::Local;
+use crate::services::NodeService;
 
 /// Converts the result of one operation as the client returns it, which already has user keys.
 fn op_result(result: OpResult) -> v1::OpResult {
@@ -99,7 +100,7 @@ async fn lookups(
     }
 }
 
-impl KvService {
+impl NodeService {
     /// Returns the endpoint that serves a routed get as a follower, if the caller allows that and
     /// this node is not the leader.
     fn follower_for(&self, route: Route, level: Option<&v1::ReadLevel>) -> Option<Local> {
@@ -160,8 +161,7 @@ impl KvService {
     ) -> Result<v1::GetResponse, Status> {
         self.count("Kv/Get", async {
             let space = self.space(&mut request)?;
-            if request.route.is_some() {
-                let route = route_of(request.route)?;
+            if let Some(route) = request.route.map(convert::route_from) {
                 let follower = self.follower_for(route, request.level.as_ref());
                 let (level, read) = convert::read_of_get(request).map_err(failed)?.body;
                 let reply = follower
@@ -189,8 +189,7 @@ impl KvService {
     ) -> Result<v1::BatchGetResponse, Status> {
         self.count("Kv/BatchGet", async {
             let space = self.space(&mut request)?;
-            if request.route.is_some() {
-                let route = route_of(request.route)?;
+            if let Some(route) = request.route.map(convert::route_from) {
                 if let Some(turn) = request.turn.take_if(|turn| turn.ends) {
                     return self.end_turns(route, request, turn, time).await;
                 }
@@ -420,8 +419,7 @@ impl KvService {
         self.count("Kv/Clock", async {
             let space = self.space(&mut request)?;
             let to = Version(request.advance_to);
-            if request.route.is_some() {
-                let route = route_of(request.route)?;
+            if let Some(route) = request.route.map(convert::route_from) {
                 let from = self.answerer(route);
                 if to > Version::ZERO {
                     let clock = self.advance_here(route, to, time).await?;

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _, stream};
 use kontiki_types::NamespaceId;
 use tokio::sync::mpsc;
@@ -14,6 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use super::failed;
+use crate::services::{stopping, until_stopped};
 use crate::state::admission::ForwardPlace;
 use crate::state::this_node::ThisNode;
 
@@ -27,7 +29,8 @@ pub(super) fn paced<T: Send + 'static>(
     this: ThisNode,
     (namespace, place): (NamespaceId, ForwardPlace),
     pages: impl Stream<Item = Result<T, Status>> + Send + 'static,
-) -> impl Stream<Item = Result<T, Status>> + Send + 'static {
+) -> BoxStream<'static, Result<T, Status>> {
+    let aborting = this.aborting.clone();
     let (sender, mut receiver) = mpsc::channel(1);
     let reading = tokio::spawn(kontiki_observe::inherit(async move {
         let mut pages = pages.boxed();
@@ -55,13 +58,7 @@ pub(super) fn paced<T: Send + 'static>(
     let reading = AbortOnDropHandle::new(reading);
     // If the task stops early, end with an error, so that the caller does not mistake its pages for
     // the complete result.
-    let end = async move {
-        reading
-            .await
-            .unwrap_or_else(|_| Err(Status::unavailable("the node is stopping")))
-            .err()
-            .map(Err)
-    };
-    stream::poll_fn(move |context| receiver.poll_recv(context))
-        .chain(stream::once(end).filter_map(std::future::ready))
+    let end = async move { reading.await.unwrap_or_else(|_| Err(stopping())).err().map(Err) };
+    let pages = stream::poll_fn(move |context| receiver.poll_recv(context));
+    until_stopped(&aborting, pages.chain(stream::once(end).filter_map(std::future::ready)))
 }

@@ -16,7 +16,8 @@ use kontiki_types::txn::Txn;
 use kontiki_types::{Error, ErrorKind, key};
 use tonic::Status;
 
-use super::{KvService, client_failed};
+use super::client_failed;
+use crate::services::NodeService;
 
 /// Returns the key of the schema record, if an internal key is that of a table's row.
 fn record_of(key: &[u8]) -> Option<Vec<u8>> {
@@ -40,7 +41,7 @@ async fn remove_mark(client: &Client, record: &[u8]) -> Result<(), Error> {
     Ok(())
 }
 
-impl KvService {
+impl NodeService {
     /// Removes the marks of the tables whose rows a write changes, with the caller's permissions.
     pub(super) async fn remove_table_marks(&self, txn: &Txn, time: Duration) -> Result<(), Status> {
         let ops = txn.write.ops.iter();

@@ -9,7 +9,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use kontiki_client::rpc::Delivery;
 use kontiki_client::{Client, Update, WatchOptions};
 use kontiki_proto::convert::Space;
-use kontiki_proto::{convert, error, v1};
+use kontiki_proto::{convert, v1};
 use kontiki_types::CallError;
 use kontiki_types::access::OnBehalf;
 use kontiki_types::watch::{Event, Mark};
@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::local::Local;
-use crate::services::{forwarding, space_of};
+use crate::services::{client_failed, failed, forwarding, space_of};
 use crate::watch::HistoryQueue;
 
 /// The timeout for starting a watch at a replica.
@@ -54,8 +54,7 @@ impl Sources {
 
     /// Opens a watch's source. If the watch cannot be created, the source yields only the error.
     pub(super) fn open(&self, create: &v1::CreateWatch) -> Source {
-        self.try_open(create)
-            .unwrap_or_else(|error| stream::iter([Err(error::to_status(&error))]).boxed())
+        self.try_open(create).unwrap_or_else(|error| stream::iter([Err(failed(error))]).boxed())
     }
 
     fn try_open(&self, create: &v1::CreateWatch) -> Result<Source, CallError> {
@@ -85,7 +84,7 @@ impl Sources {
             restarts: false,
             is_routed: true,
         };
-        Ok(deliveries.map_ok(to_update).map_err(|error| error::to_status(&error)).boxed())
+        Ok(deliveries.map_ok(to_update).map_err(failed).boxed())
     }
 
     fn unrouted(
@@ -117,7 +116,7 @@ impl Sources {
             .in_namespace(space.id())
             .watch(options)
             .map_ok(to_update)
-            .map_err(|error| error::error_to_status(&error))
+            .map_err(client_failed)
             .boxed())
     }
 }

@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
 use super::source::{Source, Sources, WatchUpdate};
+use crate::services::failed;
 
 /// How long a stream batches updates after it has sent events. One message costs as much as dozens
 /// of events.
@@ -85,15 +86,13 @@ impl Watches {
             tokio::select! {
                 biased;
                 () = this.stopping.cancelled() => {
-                    return Err(error::to_status(&CallError::unavailable(format!(
+                    return Err(failed(CallError::unavailable(format!(
                         "{} is stopping; watch at another node",
                         this.node
                     ))));
                 }
                 Some(request) = async { Some(requests?.next().await) } => match request {
-                    Some(request) => {
-                        self.take(request?).map_err(|reject| error::to_status(&reject.into()))?
-                    }
+                    Some(request) => self.take(request?).map_err(failed)?,
                     None => self.requests = None,
                 },
                 Some(pulled) = self.pulling.next() => self.round(pulled.ok()),
@@ -123,7 +122,7 @@ impl Watches {
                     self.slots.len() + 1,
                     STREAM_WATCHES_MAX,
                 ) {
-                    Err(full) => self.fail(id, &error::to_status(&full.into())),
+                    Err(full) => self.fail(id, &failed(full)),
                     Ok(()) => {
                         let credit = (create.credit > 0).then(|| signed(create.credit));
                         self.slots.insert(id, Slot { credit, abort: None, parked: None });
