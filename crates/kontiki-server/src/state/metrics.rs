@@ -6,7 +6,6 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use kontiki_client::admin::NodeStatus;
 use kontiki_raft::Groups;
 use kontiki_types::{CallError, Error};
 use prometheus_client::encoding::EncodeLabelSet;
@@ -25,7 +24,6 @@ use self::leases::LeaseMetrics;
 use self::namespaces::NamespaceMetrics;
 use self::partitions::PartitionMetrics;
 use self::per_thread::{CallCounter, CallDurations};
-use self::raft::RaftMetrics;
 pub(crate) use self::text::Form;
 use self::txn::TxnMetrics;
 use self::watch::WatchMetrics;
@@ -41,6 +39,7 @@ mod namespaces;
 mod partitions;
 mod per_thread;
 mod raft;
+mod status;
 mod text;
 mod txn;
 mod watch;
@@ -71,6 +70,8 @@ struct PartitionLabels {
     partition: u64,
 }
 
+/// The name and the value of a series' only label.
+type Label = [(&'static str, &'static str); 1];
 type PartitionGauge = Family<PartitionLabels, Gauge<u64, AtomicU64>>;
 type NodeGauge = Gauge<u64, AtomicU64>;
 
@@ -95,12 +96,6 @@ pub(crate) struct Metrics {
     pub watch: WatchMetrics,
     pub leases: LeaseMetrics,
     pub backups: BackupMetrics,
-    inner: Inner,
-}
-
-/// The registry, and the series that only the methods of [`Metrics`] update.
-#[derive(Default)]
-struct Inner {
     registry: Registry,
     operations: Family<OperationLabels, CallCounter>,
     durations: Family<DurationLabels, CallDurations>,
@@ -113,30 +108,6 @@ struct Inner {
     follower_reads: Counter,
     follower_redirects: Counter,
     append_messages: Counter,
-    node: NodeGauges,
-    partition: PartitionGauges,
-    raft: RaftMetrics,
-}
-
-#[derive(Default)]
-struct NodeGauges {
-    ready: NodeGauge,
-    fault: NodeGauge,
-    uptime: Gauge<f64, AtomicU64>,
-    partitions: NodeGauge,
-    partitions_led: NodeGauge,
-    log_bytes: NodeGauge,
-    data_bytes: NodeGauge,
-}
-
-#[derive(Default)]
-struct PartitionGauges {
-    leads: PartitionGauge,
-    term: PartitionGauge,
-    applied_index: PartitionGauge,
-    committed_index: PartitionGauge,
-    last_index: PartitionGauge,
-    fault: PartitionGauge,
 }
 
 impl Metrics {
@@ -144,7 +115,7 @@ impl Metrics {
     pub(crate) fn new(tenants: Arc<Tenants>) -> Self {
         let mut metrics = Self::default();
         let mut registry = Registry::with_prefix(PREFIX);
-        metrics.inner.register(&mut registry);
+        metrics.register(&mut registry);
         metrics.access.register(&mut registry);
         metrics.txn.register(&mut registry);
         metrics.partitions.register(&mut registry);
@@ -153,12 +124,10 @@ impl Metrics {
         metrics.backups.register(&mut registry);
         registry.register_collector(Box::new(NamespaceMetrics(tenants)));
 
-        metrics.inner.registry = registry;
+        metrics.registry = registry;
         metrics
     }
-}
 
-impl Inner {
     fn register(&self, registry: &mut Registry) {
         registry.register(
             "operations",
@@ -189,102 +158,8 @@ impl Inner {
         let help =
             "Messages received from leaders, each with the appends of one or more partitions";
         registry.register("raft_append_messages", help, self.append_messages.clone());
-
-        self.node.register(registry);
-        self.partition.register(registry);
-        self.raft.register(registry);
-    }
-}
-
-impl NodeGauges {
-    fn register(&self, registry: &mut Registry) {
-        registry.register("ready", "1 if the node serves everything it should", self.ready.clone());
-        registry.register("fault", "1 if the node as a whole has failed", self.fault.clone());
-        registry.register_with_unit(
-            "uptime",
-            "Time since the node was started",
-            Unit::Seconds,
-            self.uptime.clone(),
-        );
-        registry.register("partitions", "Replicas held", self.partitions.clone());
-        registry.register(
-            "partitions_led",
-            "Replicas that consider themselves leader",
-            self.partitions_led.clone(),
-        );
-        registry.register("log_bytes", "Bytes of the raft log on disk", self.log_bytes.clone());
-        registry.register(
-            "data_bytes",
-            "Bytes of the data on disk, estimated",
-            self.data_bytes.clone(),
-        );
     }
 
-    fn set(&self, status: &NodeStatus) {
-        let led = status
-            .partitions
-            .iter()
-            .filter(|partition| partition.leader == Some(status.node.id))
-            .count();
-        self.ready.set(status.ready.into());
-        self.fault.set(status.fault.is_some().into());
-        self.uptime.set(Duration::from_millis(status.uptime_ms).as_secs_f64());
-        self.partitions.set(status.partitions.len() as u64);
-        self.partitions_led.set(led as u64);
-        self.log_bytes.set(status.log_bytes);
-        self.data_bytes.set(status.data_bytes);
-    }
-}
-
-impl PartitionGauges {
-    fn register(&self, registry: &mut Registry) {
-        registry.register(
-            "partition_leads",
-            "1 if this node's replica considers itself leader",
-            self.leads.clone(),
-        );
-        registry.register("partition_term", "The raft term", self.term.clone());
-        registry.register(
-            "partition_applied_index",
-            "The last log entry applied",
-            self.applied_index.clone(),
-        );
-        registry.register(
-            "partition_committed_index",
-            "The last log entry known to be committed",
-            self.committed_index.clone(),
-        );
-        registry.register("partition_last_index", "The last log entry", self.last_index.clone());
-        registry.register("partition_fault", "1 if the replica has stopped", self.fault.clone());
-    }
-
-    /// Sets the gauges, and drops those of replicas that no longer exist.
-    fn set(&self, status: &NodeStatus) {
-        for family in [
-            &self.leads,
-            &self.term,
-            &self.applied_index,
-            &self.committed_index,
-            &self.last_index,
-            &self.fault,
-        ] {
-            family.clear();
-        }
-        for partition in &status.partitions {
-            let labels = PartitionLabels { partition: partition.id.0 };
-            self.leads
-                .get_or_create(&labels)
-                .set((partition.leader == Some(status.node.id)).into());
-            self.term.get_or_create(&labels).set(partition.term);
-            self.applied_index.get_or_create(&labels).set(partition.applied_index);
-            self.committed_index.get_or_create(&labels).set(partition.committed_index);
-            self.last_index.get_or_create(&labels).set(partition.last_index);
-            self.fault.get_or_create(&labels).set(partition.fault.is_some().into());
-        }
-    }
-}
-
-impl Metrics {
     /// Counts one operation on this node's replicas.
     pub(crate) fn operation<T>(
         &self,
@@ -297,19 +172,16 @@ impl Metrics {
             Err(error) => Error::from(error.clone()).kind().name(),
         };
         let look_up = || {
-            let count = self
-                .inner
-                .operations
-                .get_or_create(&OperationLabels { operation, outcome })
-                .clone();
-            (count, self.inner.durations.get_or_create(&DurationLabels { operation }).clone())
+            let count =
+                self.operations.get_or_create(&OperationLabels { operation, outcome }).clone();
+            (count, self.durations.get_or_create(&DurationLabels { operation }).clone())
         };
         let (count, duration) = match (operation, result) {
-            ("read", Ok(_)) => self.inner.frequent[0].get_or_init(look_up),
-            ("write", Ok(_)) => self.inner.frequent[1].get_or_init(look_up),
-            ("pinned_query", Ok(_)) => self.inner.frequent[2].get_or_init(look_up),
-            ("pinned_change", Ok(_)) => self.inner.frequent[3].get_or_init(look_up),
-            ("scan", Ok(_)) => self.inner.frequent[4].get_or_init(look_up),
+            ("read", Ok(_)) => self.frequent[0].get_or_init(look_up),
+            ("write", Ok(_)) => self.frequent[1].get_or_init(look_up),
+            ("pinned_query", Ok(_)) => self.frequent[2].get_or_init(look_up),
+            ("pinned_change", Ok(_)) => self.frequent[3].get_or_init(look_up),
+            ("scan", Ok(_)) => self.frequent[4].get_or_init(look_up),
             _ => &look_up(),
         };
         count.inc();
@@ -318,13 +190,12 @@ impl Metrics {
 
     /// Counts one message that has arrived on a stream of appends.
     pub(crate) fn append_message(&self) {
-        self.inner.append_messages.inc();
+        self.append_messages.inc();
     }
 
     /// Counts one linearizable read that a follower was asked to serve.
     pub(crate) fn follower_read(&self, was_served: bool) {
-        let counter =
-            if was_served { &self.inner.follower_reads } else { &self.inner.follower_redirects };
+        let counter = if was_served { &self.follower_reads } else { &self.follower_redirects };
         counter.inc();
     }
 
@@ -332,9 +203,9 @@ impl Metrics {
     pub(crate) fn grpc<T>(&self, method: &'static str, result: &Result<T, tonic::Status>) {
         let code = result.as_ref().err().map_or(tonic::Code::Ok, tonic::Status::code);
         let look_up =
-            || self.inner.grpc.get_or_create(&GrpcLabels { method, code: code_name(code) }).clone();
+            || self.grpc.get_or_create(&GrpcLabels { method, code: code_name(code) }).clone();
         match ["Kv/Get", "Kv/Put", "Kv/Write"].iter().position(|frequent| *frequent == method) {
-            Some(at) if result.is_ok() => self.inner.frequent_grpc[at].get_or_init(look_up).inc(),
+            Some(at) if result.is_ok() => self.frequent_grpc[at].get_or_init(look_up).inc(),
             _ => look_up().inc(),
         };
     }
@@ -347,19 +218,17 @@ impl Metrics {
         now_ms: u64,
         form: Form,
     ) -> String {
-        let status = &health.status;
-        self.access.set(&status.access, health.certificate_due_ms, status.uptime_ms, now_ms);
-        self.inner.node.set(status);
-        self.inner.partition.set(status);
-        if let Some(groups) = groups {
-            self.inner.raft.set(groups);
-        }
         let mut of_scrape = Registry::with_prefix(PREFIX);
+        status::register(&mut of_scrape, &health.status);
+        access::register(&mut of_scrape, &health, now_ms);
+        if let Some(groups) = groups {
+            raft::register(&mut of_scrape, groups);
+        }
         of_scrape.register_collector(Box::new(health));
         of_scrape.register_collector(Box::new(groups.map(CheckMetrics::of).unwrap_or_default()));
         let mut text = String::new();
-        let written = encode_registry(&mut text, &of_scrape)
-            .and_then(|()| encode(&mut text, &self.inner.registry));
+        let written =
+            encode_registry(&mut text, &of_scrape).and_then(|()| encode(&mut text, &self.registry));
         written.expect("invariant: writing to a String does not fail");
         form.write(text)
     }
@@ -385,25 +254,5 @@ fn code_name(code: tonic::Code) -> &'static str {
         Code::Unavailable => "unavailable",
         Code::DataLoss => "data_loss",
         Code::Unauthenticated => "unauthenticated",
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_uptime_is_told_in_seconds() {
-        let metrics = Metrics::new(Arc::default());
-        metrics.inner.node.uptime.set(1.5);
-        let mut text = String::new();
-        encode(&mut text, &metrics.inner.registry).expect("a String takes everything");
-        assert!(
-            text.contains(
-                "# UNIT kontiki_uptime_seconds seconds\n\
-                 kontiki_uptime_seconds 1.5\n"
-            ),
-            "{text}"
-        );
     }
 }

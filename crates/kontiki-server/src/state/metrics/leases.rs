@@ -3,25 +3,19 @@
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 
-use super::Durations;
-
-#[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct How {
-    how: &'static str,
-}
+use super::{Durations, Label};
 
 #[derive(Default)]
 pub(crate) struct LeaseMetrics {
     pub(crate) leases: Gauge,
     pub(crate) renewals: Counter,
     pub(crate) stood: Counter<f64, AtomicU64>,
-    ended: Family<How, Counter>,
+    ended: Family<Label, Counter>,
     keys_expired: Counter,
     /// The buckets span 50 ms to 6 s.
     late: Durations<50_000, 2, 8>,
@@ -56,12 +50,12 @@ impl LeaseMetrics {
     }
 
     pub(crate) fn expired(&self, leases: u64, keys: u64, late: Option<Duration>) {
-        self.ended.get_or_create(&How { how: "expired" }).inc_by(leases);
+        self.ended.get_or_create(&[("how", "expired")]).inc_by(leases);
         self.keys_expired.inc_by(keys);
         late.iter().for_each(|late| self.late.0.observe(late.as_secs_f64()));
     }
 
     pub(crate) fn followed(&self, remote_leases: u64) {
-        self.ended.get_or_create(&How { how: "followed" }).inc_by(remote_leases);
+        self.ended.get_or_create(&[("how", "followed")]).inc_by(remote_leases);
     }
 }

@@ -5,23 +5,12 @@ use std::time::Duration;
 
 use kontiki_types::PartitionId;
 use kontiki_types::partitioning::{Figures, Hot};
-use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 
-use super::{Durations, NodeGauge, PartitionGauge, PartitionLabels};
-
-#[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct SplitLabels {
-    reason: &'static str,
-}
-
-#[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct MergeLabels {
-    end: &'static str,
-}
+use super::{Durations, Label, NodeGauge, PartitionGauge, PartitionLabels};
 
 #[derive(Default)]
 pub(crate) struct PartitionMetrics {
@@ -30,8 +19,8 @@ pub(crate) struct PartitionMetrics {
     stored_bytes: PartitionGauge,
     load_ratio: Family<PartitionLabels, Gauge<f64, AtomicU64>>,
     hot_without_split_key: PartitionGauge,
-    splits: Family<SplitLabels, Counter>,
-    merges: Family<MergeLabels, Counter>,
+    splits: Family<Label, Counter>,
+    merges: Family<Label, Counter>,
     /// The buckets span 0.5 ms to 16 s.
     child_starts: Durations<500, 2, 16>,
     children_waiting: NodeGauge,
@@ -89,12 +78,12 @@ impl PartitionMetrics {
 
     /// Counts one split.
     pub(crate) fn split(&self, reason: &'static str) {
-        self.splits.get_or_create(&SplitLabels { reason }).inc();
+        self.splits.get_or_create(&[("reason", reason)]).inc();
     }
 
     /// Counts one finished merge, successful or not.
     pub(crate) fn merge(&self, end: &'static str) {
-        self.merges.get_or_create(&MergeLabels { end }).inc();
+        self.merges.get_or_create(&[("end", end)]).inc();
     }
 
     /// Records how long each new partition took to get a leader, for the splits since the last

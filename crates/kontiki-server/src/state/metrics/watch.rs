@@ -5,18 +5,12 @@ use std::time::Duration;
 
 use kontiki_storage::machine::MachineReader;
 use kontiki_types::{CallError, Reject};
-use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 
-use super::Durations;
-
-#[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Reason {
-    reason: &'static str,
-}
+use super::{Durations, Label};
 
 #[derive(Default)]
 pub(crate) struct WatchMetrics {
@@ -25,7 +19,7 @@ pub(crate) struct WatchMetrics {
     pub(crate) pages: Counter,
     /// The buckets span 1 ms to a minute.
     lag: Durations<1000, 4, 9>,
-    ended: Family<Reason, Counter>,
+    ended: Family<Label, Counter>,
     event_buffer_bytes: Gauge,
     closed_behind: Gauge<f64, AtomicU64>,
 }
@@ -79,7 +73,7 @@ impl WatchMetrics {
             CallError::Denied(_) => "denied",
             _ => "unavailable",
         };
-        self.ended.get_or_create(&Reason { reason }).inc();
+        self.ended.get_or_create(&[("reason", reason)]).inc();
     }
 
     /// Sets the gauges from the watched replicas.
