@@ -12,7 +12,6 @@
 use std::io;
 use std::path::Path;
 
-use kontiki_storage::disk::Disk;
 use kontiki_types::{Error, ErrorKind, Fault, Level, encoding};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -27,21 +26,43 @@ const BYTES_MAX: u64 = 4 << 20;
 type Decode<T> = fn(&[u8]) -> Result<T, encoding::DecodeError>;
 
 /// Replaces a file. Blocking.
-pub(crate) fn write(root: &dyn Disk, name: &str, value: &impl Serialize) -> io::Result<()> {
-    replace(root, name, &seal(value))
+pub(crate) fn write(dir: &dyn DataDir, name: &str, value: &impl Serialize) -> io::Result<()> {
+    write_encoded(dir, name, encoding::encode(value))
 }
 
-fn replace(root: &dyn Disk, name: &str, bytes: &[u8]) -> io::Result<()> {
+/// Like [`write()`], for a value that is already encoded.
+pub(crate) fn write_encoded(dir: &dyn DataDir, name: &str, mut bytes: Vec<u8>) -> io::Result<()> {
+    let sum = crc32fast::hash(&bytes);
+    bytes.extend_from_slice(&sum.to_le_bytes());
+
+    let root = dir.root()?;
     let new = new_name(name);
     // An interrupted attempt may have left a file that is longer than the new contents.
     if root.list()?.contains(&new) {
         root.remove(&new)?;
     }
     let file = root.open(&new, true)?;
-    file.write_at(0, bytes)?;
+    file.write_at(0, &bytes)?;
     file.sync_data()?;
     root.rename(&new, name)?;
     root.sync_dir()
+}
+
+/// Deletes a file durably. Blocking.
+pub(crate) fn remove(dir: &dyn DataDir, name: &str) -> io::Result<()> {
+    let root = dir.root()?;
+    root.remove(name)?;
+    root.sync_dir()
+}
+
+/// Lists the entries of the directory. Blocking.
+pub(crate) fn entries(dir: &dyn DataDir) -> Result<Vec<String>, Error> {
+    dir.entries().map_err(|error| io_error(dir, "cannot be listed", error))
+}
+
+/// Returns whether a file exists. Blocking.
+pub(crate) fn exists(dir: &dyn DataDir, name: &str) -> Result<bool, Error> {
+    Ok(entries(dir)?.iter().any(|entry| entry == name))
 }
 
 /// Reads an existing file. `damaged_advice` tells the operator what to do if it is damaged.
@@ -51,12 +72,7 @@ pub(crate) fn read<T: DeserializeOwned>(
     name: &str,
     damaged_advice: &str,
 ) -> Result<T, Error> {
-    open(&load(dir, name)?, &dir.path().join(name), damaged_advice)
-}
-
-/// Like [`write()`], for a value that is already encoded.
-pub(crate) fn write_encoded(root: &dyn Disk, name: &str, encoded: Vec<u8>) -> io::Result<()> {
-    replace(root, name, &summed(encoded))
+    read_with(dir, name, damaged_advice, |bytes| encoding::decode(bytes))
 }
 
 /// Like [`read`], with a custom decoder.
@@ -66,7 +82,11 @@ pub(crate) fn read_with<T>(
     damaged_advice: &str,
     decode: Decode<T>,
 ) -> Result<T, Error> {
-    open_with(&load(dir, name)?, &dir.path().join(name), damaged_advice, decode)
+    let bytes = load(dir, name)?;
+    let path = dir.path().join(name);
+    let (_, value) = check(&bytes, &path, damaged_advice)?;
+    decode(&[&[encoding::FORMAT][..], value].concat())
+        .map_err(|error| damaged(&path, &error.to_string(), damaged_advice))
 }
 
 /// Returns the cluster level that a program must support to read an existing file. Blocking.
@@ -80,16 +100,12 @@ pub(crate) fn level(dir: &dyn DataDir, name: &str) -> Result<Level, Error> {
 pub(crate) fn raise(dir: &dyn DataDir, name: &str, to: Level) -> Result<(), Error> {
     let bytes = load(dir, name)?;
     let (_, value) = check(&bytes, &dir.path().join(name), "restore it from a backup")?;
-    let fail =
-        |error| io_error(dir.path(), &format!("has a file {name} that cannot be written"), error);
-    dir.root()
-        .and_then(|root| replace(root.as_ref(), name, &summed([&[to.0][..], value].concat())))
-        .map_err(fail)
+    write_encoded(dir, name, [&[to.0][..], value].concat())
+        .map_err(|error| file_error(dir, name, "written", error))
 }
 
 fn load(dir: &dyn DataDir, name: &str) -> Result<Vec<u8>, Error> {
-    let fail =
-        |error| io_error(dir.path(), &format!("has a file {name} that cannot be read"), error);
+    let fail = |error| file_error(dir, name, "read", error);
     let file = dir.root().and_then(|root| root.open(name, false)).map_err(fail)?;
     let length = file.len().map_err(fail)?;
     let path = dir.path().join(name);
@@ -109,37 +125,6 @@ fn load(dir: &dyn DataDir, name: &str) -> Result<Vec<u8>, Error> {
     }
     bytes.truncate(filled);
     Ok(bytes)
-}
-
-/// Encodes a value as the contents of a file, including the checksum.
-pub(crate) fn seal(value: &impl Serialize) -> Vec<u8> {
-    summed(encoding::encode(value))
-}
-
-fn summed(mut bytes: Vec<u8>) -> Vec<u8> {
-    let sum = crc32fast::hash(&bytes);
-    bytes.extend_from_slice(&sum.to_le_bytes());
-    bytes
-}
-
-/// Verifies the contents of a file and decodes its value.
-pub(crate) fn open<T: DeserializeOwned>(
-    bytes: &[u8],
-    path: &Path,
-    damaged_advice: &str,
-) -> Result<T, Error> {
-    open_with(bytes, path, damaged_advice, |bytes| encoding::decode(bytes))
-}
-
-fn open_with<T>(
-    bytes: &[u8],
-    path: &Path,
-    damaged_advice: &str,
-    decode: Decode<T>,
-) -> Result<T, Error> {
-    let (_, value) = check(bytes, path, damaged_advice)?;
-    decode(&[&[encoding::FORMAT][..], value].concat())
-        .map_err(|error| damaged(path, &error.to_string(), damaged_advice))
 }
 
 /// Verifies the checksum and that this program supports the file's level. Returns the level and the
@@ -180,12 +165,17 @@ fn damaged(path: &Path, why: &str, advice: &str) -> Error {
 }
 
 /// Wraps an I/O error with the directory's path and advice.
-pub(crate) fn io_error(path: &Path, what: &str, error: io::Error) -> Error {
+pub(crate) fn io_error(dir: &dyn DataDir, what: &str, error: io::Error) -> Error {
     let advice =
         if Fault::is_out_of_space(&error) { Fault::DISK_FULL_ADVICE } else { "check that disk" };
     Error::with_source(
         ErrorKind::Storage,
-        format!("data directory {} {what}: {error}; {advice}", path.display()),
+        format!("data directory {} {what}: {error}; {advice}", dir.path().display()),
         error,
     )
+}
+
+/// Like [`io_error`], for a file that cannot be read, written or otherwise `handled`.
+pub(crate) fn file_error(dir: &dyn DataDir, name: &str, handled: &str, error: io::Error) -> Error {
+    io_error(dir, &format!("has a file {name} that cannot be {handled}"), error)
 }

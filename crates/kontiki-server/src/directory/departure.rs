@@ -55,14 +55,7 @@ impl Departure {
 
     /// Stores the departure of a store durably. Blocking.
     pub(crate) fn keep(self, dir: &dyn DataDir, store: StoreId) -> io::Result<()> {
-        small_file::write(dir.root()?.as_ref(), DEPARTURE_FILE, &self.into_stored(store))
-    }
-
-    /// Deletes the file durably. Blocking.
-    pub(crate) fn remove(dir: &dyn DataDir) -> io::Result<()> {
-        let root = dir.root()?;
-        root.remove(DEPARTURE_FILE)?;
-        root.sync_dir()
+        small_file::write(dir, DEPARTURE_FILE, &self.into_stored(store))
     }
 
     fn from_stored(stored: Stored, store: StoreId) -> Option<Self> {

@@ -15,7 +15,6 @@ use std::io;
 use std::path::Path;
 
 use kontiki_client::rpc::Joined;
-use kontiki_storage::disk::Disk;
 use kontiki_types::{ClusterId, Error, NodeId, PartitionMap, StoreId};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng};
@@ -59,8 +58,7 @@ impl Identity {
     /// Reads a directory's identity and checks that the options refer to the same node and cluster.
     /// Returns `None` if the directory is new. Blocking.
     pub fn open(dir: &dyn DataDir, options: &NodeOptions) -> Result<Option<Self>, Error> {
-        let entries =
-            dir.entries().map_err(|error| io_error(dir.path(), "cannot be listed", error))?;
+        let entries = small_file::entries(dir)?;
         check_ours(dir.path(), &entries)?;
         if !entries.iter().any(|name| name == IDENTITY_FILE) {
             return Ok(None);
@@ -68,9 +66,7 @@ impl Identity {
         if entries.iter().any(|name| name == JOINING_FILE) {
             // A crash prevented the removal of JOINING. Remove it now, so that a directory that
             // later loses IDENTITY is not mistaken for a new one.
-            dir.root()
-                .and_then(|root| end_joining(root.as_ref()))
-                .map_err(|error| io_error(dir.path(), "cannot be opened", error))?;
+            end_joining(dir).map_err(|error| io_error(dir, "cannot be opened", error))?;
         }
         let mut found: Self = small_file::read(dir, IDENTITY_FILE, DAMAGED)?;
         if entries.iter().any(|name| name == RESTORED_FILE) {
@@ -85,21 +81,17 @@ impl Identity {
     /// Stores the identity, either in a new directory or to replace the derived cluster id with the
     /// unique one. Blocking.
     pub fn keep(&self, dir: &dyn DataDir) -> Result<(), Error> {
-        let fail = |error| io_error(dir.path(), "cannot be given an identity", error);
-        let root = dir.root().map_err(fail)?;
-        small_file::write(root.as_ref(), IDENTITY_FILE, self).map_err(fail)?;
-        end_joining(root.as_ref()).map_err(fail)
+        let fail = |error| io_error(dir, "cannot be given an identity", error);
+        small_file::write(dir, IDENTITY_FILE, self).map_err(fail)?;
+        end_joining(dir).map_err(fail)
     }
 
     /// Resets a directory that has never held data, so that it counts as new again. It keeps its
     /// store id. Blocking.
     pub(crate) fn forget(&self, dir: &dyn DataDir) -> Result<(), Error> {
-        let forgotten = dir.root().and_then(|root| {
-            small_file::write(root.as_ref(), JOINING_FILE, &self.store)?;
-            root.remove(IDENTITY_FILE)?;
-            root.sync_dir()
-        });
-        forgotten.map_err(|error| io_error(dir.path(), "cannot be reset for a new node", error))
+        let forgotten = small_file::write(dir, JOINING_FILE, &self.store)
+            .and_then(|()| small_file::remove(dir, IDENTITY_FILE));
+        forgotten.map_err(|error| io_error(dir, "cannot be reset for a new node", error))
     }
 
     /// Reads the identity of an existing directory.
@@ -231,10 +223,9 @@ impl Identity {
 }
 
 /// Removes JOINING, because the directory is no longer new.
-fn end_joining(root: &dyn Disk) -> io::Result<()> {
-    if root.list()?.iter().any(|name| name == JOINING_FILE) {
-        root.remove(JOINING_FILE)?;
-        root.sync_dir()?;
+fn end_joining(dir: &dyn DataDir) -> io::Result<()> {
+    if dir.root()?.list()?.iter().any(|name| name == JOINING_FILE) {
+        small_file::remove(dir, JOINING_FILE)?;
     }
     Ok(())
 }
@@ -245,14 +236,13 @@ const CLUSTER_SEED: u64 = 0x0063_6c75_7374_6572;
 /// Returns the store id (the unique id) of a new data directory. It is random and written to disk
 /// immediately, so that a repeated join request does not create a second node. Blocking.
 pub(crate) fn new_store(dir: &dyn DataDir, seed: u64) -> Result<StoreId, Error> {
-    let fail = |error| io_error(dir.path(), "cannot be given an identity", error);
+    let fail = |error| io_error(dir, "cannot be given an identity", error);
     if dir.entries().map_err(fail)?.iter().any(|name| name == JOINING_FILE) {
         return small_file::read(dir, JOINING_FILE, "remove that file");
     }
     let mut random = SmallRng::seed_from_u64(seed);
     let store = StoreId(uuid::Builder::from_random_bytes(random.random()).into_uuid().into_bytes());
-    let root = dir.root().map_err(fail)?;
-    small_file::write(root.as_ref(), JOINING_FILE, &store).map_err(fail)?;
+    small_file::write(dir, JOINING_FILE, &store).map_err(fail)?;
     Ok(store)
 }
 

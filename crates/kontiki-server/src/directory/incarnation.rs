@@ -34,13 +34,11 @@ const REPLACE: &str = "replace this node by a new one: empty the directory and s
 /// A directory without STARTS was never started, or lost the file. Its counter then starts over,
 /// and the cluster refuses the node if it remembers a higher one.
 pub(crate) fn next(dir: &dyn DataDir, level: Level, seed: u64) -> Result<Lineage, Error> {
-    let fail = |error| small_file::io_error(dir.path(), "cannot record its start count", error);
+    let fail = |error| small_file::io_error(dir, "cannot record its start count", error);
     let lineage = last(dir)?.next(SmallRng::seed_from_u64(seed ^ STARTS_SEED).random());
     if level >= Level::OLDEST {
         // Write the lineage first, so that the counter is never ahead of it.
-        let written =
-            dir.root().and_then(|root| small_file::write(root.as_ref(), LINEAGE_FILE, &lineage));
-        written.map_err(fail)?;
+        small_file::write(dir, LINEAGE_FILE, &lineage).map_err(fail)?;
     }
     write(dir, lineage.newest())?;
     Ok(lineage)
@@ -48,9 +46,7 @@ pub(crate) fn next(dir: &dyn DataDir, level: Level, seed: u64) -> Result<Lineage
 
 /// Reads the lineage of the directory's last start. Blocking.
 pub(crate) fn last(dir: &dyn DataDir) -> Result<Lineage, Error> {
-    let entries = dir
-        .entries()
-        .map_err(|error| small_file::io_error(dir.path(), "cannot be listed", error))?;
+    let entries = small_file::entries(dir)?;
     let is_there = |file: &str| entries.iter().any(|name| name == file);
     let last = if is_there(STARTS_FILE) { read(dir)? } else { Incarnation::UNKNOWN };
     let mut lineage = Lineage::of(last);
@@ -80,24 +76,20 @@ pub(crate) fn read(dir: &dyn DataDir) -> Result<Incarnation, Error> {
 
 /// Writes the incarnation to STARTS durably, and returns it. Blocking.
 pub(crate) fn write(dir: &dyn DataDir, this: Incarnation) -> Result<Incarnation, Error> {
-    let written = dir.root().and_then(|root| small_file::write(root.as_ref(), STARTS_FILE, &this));
-    written
+    small_file::write(dir, STARTS_FILE, &this)
         .map(|()| this)
-        .map_err(|error| small_file::io_error(dir.path(), "cannot record its start count", error))
+        .map_err(|error| small_file::io_error(dir, "cannot record its start count", error))
 }
 
 /// Whether the directory has had a log. Blocking.
 pub(crate) fn had_log(dir: &dyn DataDir) -> Result<bool, Error> {
-    let entries = dir
-        .entries()
-        .map_err(|error| small_file::io_error(dir.path(), "cannot be listed", error))?;
-    Ok(entries.iter().any(|name| name == OPENED_FILE))
+    small_file::exists(dir, OPENED_FILE)
 }
 
 /// Records that the directory now has a log. Blocking.
 pub(crate) fn note_log(dir: &dyn DataDir, store: StoreId) -> Result<(), Error> {
-    let written = dir.root().and_then(|root| small_file::write(root.as_ref(), OPENED_FILE, &store));
-    written.map_err(|error| small_file::io_error(dir.path(), "cannot be written to", error))
+    let written = small_file::write(dir, OPENED_FILE, &store);
+    written.map_err(|error| small_file::io_error(dir, "cannot be written to", error))
 }
 
 /// Makes the nonce's seed differ from the other seeds that are derived from the node's seed.

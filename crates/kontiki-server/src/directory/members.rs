@@ -19,5 +19,5 @@ pub(crate) fn read(dir: &dyn DataDir) -> Vec<(NodeId, String)> {
 
 /// Stores the members durably. Blocking.
 pub(crate) fn keep(dir: &dyn DataDir, members: &[(NodeId, String)]) -> io::Result<()> {
-    small_file::write(dir.root()?.as_ref(), MEMBERS_FILE, &members)
+    small_file::write(dir, MEMBERS_FILE, &members)
 }

@@ -56,9 +56,7 @@ impl Survivor {
         let dir = env.data_dirs.open(path)?;
         let identity = Identity::load(dir.as_ref())?;
         let engine = dir.engine(&RocksOptions::default())?;
-        let log = dir.log().map_err(|error| {
-            Fault::io(format!("opening the raft log in {}", path.display()), error)
-        })?;
+        let log = open_log(dir.as_ref(), path)?;
         let offline = Offline::open(log, identity.store, LogOptions::default(), engine)?;
         Ok(Self { identity, offline, opened_ms: (env.wall_ms)(), dir })
     }
@@ -95,10 +93,8 @@ impl Survivor {
             stage.install()?;
         }
 
-        let failed =
-            |error| Fault::io(format!("opening the raft log in {}", path.display()), error);
-        let damaged = env.data_dirs.open(damaged)?.log().map_err(failed)?;
-        let log = dir.log().map_err(failed)?;
+        let damaged = open_log(env.data_dirs.open(damaged)?.as_ref(), path)?;
+        let log = open_log(dir.as_ref(), path)?;
         let identity = identity.map_or_else(|| infer_identity(damaged.as_ref(), &engine), Ok)?;
         let (offline, salvaged) =
             Offline::salvage(damaged.as_ref(), log, (identity.store, identity.node), engine, gaps)?;
@@ -147,10 +143,7 @@ impl Survivor {
 
     /// Replays the log entries of a partition that this directory knows to be committed. Blocking.
     pub fn replay_committed(&self, partition: PartitionId) -> Result<Replayed, Error> {
-        Ok(Replayed {
-            reader: self.offline.replay_committed(partition)?,
-            opened_ms: self.opened_ms,
-        })
+        Ok(self.replayed(self.offline.replay_committed(partition)?))
     }
 
     /// Like [`Survivor::replay`], but skips a merge if `is_void` returns true for its right
@@ -160,15 +153,12 @@ impl Survivor {
         partition: PartitionId,
         is_void: impl Fn(PartitionId, Seal) -> bool,
     ) -> Result<Replayed, Error> {
-        Ok(Replayed {
-            reader: self.offline.replay_unless(partition, is_void)?,
-            opened_ms: self.opened_ms,
-        })
+        Ok(self.replayed(self.offline.replay_unless(partition, is_void)?))
     }
 
     /// Replays a partition's log to its end, including entries not known to be committed. Blocking.
     pub fn replay(&self, partition: PartitionId) -> Result<Replayed, Error> {
-        Ok(Replayed { reader: self.offline.replay(partition)?, opened_ms: self.opened_ms })
+        Ok(self.replayed(self.offline.replay(partition)?))
     }
 
     /// Like [`Survivor::replay`], but then lifts the seal of any unfinished merge and resolves the
@@ -179,11 +169,17 @@ impl Survivor {
         partition: PartitionId,
         decisions: &BTreeMap<TxnId, Decision>,
     ) -> Result<Replayed, Error> {
-        Ok(Replayed {
-            reader: self.offline.resolve(partition, decisions)?,
-            opened_ms: self.opened_ms,
-        })
+        Ok(self.replayed(self.offline.resolve(partition, decisions)?))
     }
+
+    fn replayed(&self, reader: MachineReader) -> Replayed {
+        Replayed { reader, opened_ms: self.opened_ms }
+    }
+}
+
+fn open_log(dir: &dyn DataDir, path: &Path) -> Result<Arc<dyn Disk>, Fault> {
+    let action = format!("opening the raft log in {}", path.display());
+    dir.log().map_err(|error| Fault::io(action, error))
 }
 
 /// Takes the store from the log and the node from a replica, for a directory whose IDENTITY is

@@ -24,5 +24,5 @@ pub(crate) fn read(dir: &dyn DataDir, cluster: ClusterId) -> Remembered {
 
 /// Stores the members durably. Blocking.
 pub(crate) fn keep(dir: &dyn DataDir, cluster: ClusterId, peers: &Remembered) -> io::Result<()> {
-    small_file::write(dir.root()?.as_ref(), PEERS_FILE, &(cluster, peers))
+    small_file::write(dir, PEERS_FILE, &(cluster, peers))
 }

@@ -18,7 +18,7 @@ use crate::base::layout::{
     LINEAGE_FILE, MEMBERS_FILE, OPENED_FILE, PEERS_FILE, READMITTED_FILE, RESTORED_FILE,
     STARTS_FILE, new_name,
 };
-use crate::base::small_file::{self, io_error};
+use crate::base::small_file::{self, file_error, io_error};
 use crate::directory::identity::Identity;
 
 /// The small files that belong to one node, in the order in which they are moved.
@@ -59,22 +59,14 @@ impl Readmitted {
 
     /// Stores the readmission durably. Blocking.
     pub(crate) fn keep(&self, dir: &dyn DataDir) -> Result<(), Error> {
-        let kept =
-            dir.root().and_then(|root| small_file::write(root.as_ref(), READMITTED_FILE, self));
-        kept.map_err(|error| {
-            io_error(
-                dir.path(),
-                &format!("has a file {READMITTED_FILE} that cannot be written"),
-                error,
-            )
-        })
+        small_file::write(dir, READMITTED_FILE, self)
+            .map_err(|error| file_error(dir, READMITTED_FILE, "written", error))
     }
 
     /// If the directory has a pending readmission, sets the former member's data aside and returns
     /// the readmission. Blocking.
     pub(crate) fn resume(dir: &dyn DataDir) -> Result<Option<Self>, Error> {
-        let entries =
-            dir.entries().map_err(|error| io_error(dir.path(), "cannot be listed", error))?;
+        let entries = small_file::entries(dir)?;
         let has = |file: &str| entries.iter().any(|name| name == file);
         if !has(READMITTED_FILE) {
             return Ok(None);
@@ -93,7 +85,7 @@ impl Readmitted {
                 FILES.into_iter().flat_map(|file| [new_name(file), file.to_owned()]).collect();
             let fail = |error| {
                 io_error(
-                    dir.path(),
+                    dir,
                     &format!("has the data of {}, which cannot be set aside", found.node),
                     error,
                 )
@@ -111,15 +103,8 @@ impl Readmitted {
 
     /// Removes the file, once the directory has its new identity. Blocking.
     pub(crate) fn finish(dir: &dyn DataDir) -> Result<(), Error> {
-        let removed =
-            dir.root().and_then(|root| root.remove(READMITTED_FILE).and_then(|()| root.sync_dir()));
-        removed.map_err(|error| {
-            io_error(
-                dir.path(),
-                &format!("has a file {READMITTED_FILE} that cannot be removed"),
-                error,
-            )
-        })
+        small_file::remove(dir, READMITTED_FILE)
+            .map_err(|error| file_error(dir, READMITTED_FILE, "removed", error))
     }
 }
 

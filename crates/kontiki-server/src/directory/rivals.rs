@@ -16,5 +16,5 @@ pub(crate) fn read(dir: &dyn DataDir) -> Vec<String> {
 
 /// Stores the addresses durably. Blocking.
 pub(crate) fn keep(dir: &dyn DataDir, addrs: &[String]) -> io::Result<()> {
-    small_file::write(dir.root()?.as_ref(), RIVALS_FILE, &addrs)
+    small_file::write(dir, RIVALS_FILE, &addrs)
 }

@@ -4,15 +4,13 @@
 //! Credentials close a node whatever its rules say. The file CLOSED records that, so that a start
 //! which lacks them by mistake does not open the node again. Only an insecure start removes it.
 
-use std::io;
-
 use kontiki_types::access::{Mode, Policy, Rules};
 use kontiki_types::{Error, ErrorKind};
 
 use crate::base::env::DataDir;
 use crate::base::layout::{ACCESS_FILE, CLOSED_FILE};
 use crate::base::options::NodeOptions;
-use crate::base::small_file::{self, io_error};
+use crate::base::small_file::{self, exists, file_error, remove, write_encoded};
 
 /// Returns the rules to start with. A node with credentials and a new directory requires
 /// authentication until it receives its cluster's rules. Blocking.
@@ -50,7 +48,7 @@ pub(crate) fn open(
                 dir.path().display()
             ));
         }
-        remove(dir, CLOSED_FILE).map_err(|error| unwritable(dir, CLOSED_FILE, error))?;
+        remove(dir, CLOSED_FILE).map_err(|error| file_error(dir, CLOSED_FILE, "written", error))?;
     }
     Ok(policy)
 }
@@ -90,13 +88,13 @@ pub(crate) fn keep(
 
     let rules = policy.rules();
     let kept = if rules.head.version > Rules::UNWRITTEN || rules.head.mode != Mode::Open {
-        write(dir, ACCESS_FILE, policy.encode())
+        write_encoded(dir, ACCESS_FILE, policy.encode())
     } else if exists(dir, ACCESS_FILE)? {
         remove(dir, ACCESS_FILE)
     } else {
         Ok(())
     };
-    kept.map_err(|error| unwritable(dir, ACCESS_FILE, error))
+    kept.map_err(|error| file_error(dir, ACCESS_FILE, "written", error))
 }
 
 /// Records that the node is closed, unless its rules say so themselves.
@@ -104,24 +102,6 @@ fn note_closed(dir: &dyn DataDir, policy: &Policy) -> Result<(), Error> {
     if policy.rules().head.mode == Mode::Closed || exists(dir, CLOSED_FILE)? {
         return Ok(());
     }
-    write(dir, CLOSED_FILE, Vec::new()).map_err(|error| unwritable(dir, CLOSED_FILE, error))
-}
-
-fn write(dir: &dyn DataDir, name: &str, encoded: Vec<u8>) -> io::Result<()> {
-    small_file::write_encoded(dir.root()?.as_ref(), name, encoded)
-}
-
-fn remove(dir: &dyn DataDir, name: &str) -> io::Result<()> {
-    let root = dir.root()?;
-    root.remove(name)?;
-    root.sync_dir()
-}
-
-fn unwritable(dir: &dyn DataDir, name: &str, error: io::Error) -> Error {
-    io_error(dir.path(), &format!("has a file {name} that cannot be written"), error)
-}
-
-fn exists(dir: &dyn DataDir, file: &str) -> Result<bool, Error> {
-    let names = dir.entries().map_err(|error| io_error(dir.path(), "cannot be listed", error))?;
-    Ok(names.iter().any(|name| name == file))
+    write_encoded(dir, CLOSED_FILE, Vec::new())
+        .map_err(|error| file_error(dir, CLOSED_FILE, "written", error))
 }

@@ -11,7 +11,7 @@ use kontiki_types::{Error, NodeState};
 use crate::base::env::{DataDir, Env};
 use crate::base::layout::DEPARTURE_FILE;
 use crate::base::remote::remote;
-use crate::base::small_file::io_error;
+use crate::base::small_file::{self, file_error};
 use crate::cluster::identity::belonging;
 use crate::directory::departure::Departure;
 use crate::directory::identity::Identity;
@@ -49,15 +49,9 @@ pub(super) async fn settle(
     env.blocking(move || {
         let settled = match own {
             Some(departure) => departure.keep(dir.as_ref(), store),
-            None => Departure::remove(dir.as_ref()),
+            None => small_file::remove(dir.as_ref(), DEPARTURE_FILE),
         };
-        settled.map_err(|error| {
-            io_error(
-                dir.path(),
-                &format!("has a file {DEPARTURE_FILE} that cannot be replaced"),
-                error,
-            )
-        })
+        settled.map_err(|error| file_error(dir.as_ref(), DEPARTURE_FILE, "replaced", error))
     })
     .await?
 }

@@ -220,7 +220,7 @@ fn each_start_is_counted_and_a_copy_is_told_from_it() {
     // Simulate a copy of the directory that was taken after the first start, and is started again
     // elsewhere.
     let copy = SimulatedDir::new(2);
-    small_file::write(&copy.disk, STARTS_FILE, &first).expect("copied");
+    small_file::write(&copy, STARTS_FILE, &first).expect("copied");
     let other = next(&copy, 9).expect("counted");
     assert!(
         other.is_older_copy_of(second) && second.is_older_copy_of(other),
@@ -244,7 +244,7 @@ fn a_start_names_those_that_it_descends_from_until_it_is_registered() {
     };
     let first = next(&dir, 1).newest();
     crate::directory::incarnation::note_registered(&dir).expect("forgotten");
-    small_file::write(&copy.disk, STARTS_FILE, &first).expect("copied");
+    small_file::write(&copy, STARTS_FILE, &first).expect("copied");
     let second = next(&dir, 2);
     let third = next(&dir, 3);
     assert_eq!(third.starts().collect::<Vec<_>>(), [first, second.newest(), third.newest()]);
@@ -254,7 +254,7 @@ fn a_start_names_those_that_it_descends_from_until_it_is_registered() {
     }
     // An older program increments the counter without knowing about LINEAGE.
     let other = Incarnation { starts: 4, nonce: 44 };
-    small_file::write(&dir.disk, STARTS_FILE, &other).expect("counted");
+    small_file::write(&dir, STARTS_FILE, &other).expect("counted");
     assert_eq!(next(&dir, 4).starts().next(), Some(other));
 }
 
@@ -307,7 +307,7 @@ fn a_first_member_that_held_nothing_can_be_made_new_at_any_moment() {
 fn a_directory_that_has_lost_its_identity_does_not_pass_for_a_new_one() {
     let dir = SimulatedDir::new(1);
     let identity = dir.open(&three()).expect("new");
-    small_file::write(&dir.disk, JOINING_FILE, &identity.store).expect("as a crash leaves it");
+    small_file::write(&dir, JOINING_FILE, &identity.store).expect("as a crash leaves it");
     assert_eq!(dir.open(&three()).expect("known"), identity);
     dir.disk.open("log", true).expect("made");
     dir.disk.remove(IDENTITY_FILE).expect("there");
@@ -321,11 +321,16 @@ fn an_interrupted_restore_is_no_new_directory() {
     refused(dir.open(&lone()), &["/simulated is not complete", "run it again"]);
 }
 
+/// Returns the length of the file IDENTITY, which ends with a checksum of four bytes.
+fn file_bytes(identity: &Identity) -> u64 {
+    kontiki_types::encoding::encode(identity).len() as u64 + 4
+}
+
 #[test]
 fn a_newer_format_and_every_flipped_bit_are_noticed() {
     let dir = SimulatedDir::new(1);
     let identity = dir.open(&three()).expect("new");
-    let bits = 8 * small_file::seal(&identity).len() as u64;
+    let bits = 8 * file_bytes(&identity);
     for bit in 0..bits {
         dir.disk.flip_bit(IDENTITY_FILE, bit).expect("there");
         refused(dir.open(&three()), &["/simulated/IDENTITY"]);
@@ -339,7 +344,9 @@ fn a_newer_format_and_every_flipped_bit_are_noticed() {
     let newer = |sum: fn(&[u8]) -> u32| {
         let mut bytes = vec![255, 1, 2, 3];
         bytes.extend(sum(&bytes).to_le_bytes());
-        small_file::open::<Identity>(&bytes, dir.path(), DAMAGED)
+        dir.disk.remove(IDENTITY_FILE).expect("there");
+        dir.disk.open(IDENTITY_FILE, true).expect("made").write_at(0, &bytes).expect("written");
+        Identity::load(&dir)
     };
     refused(newer(crc32fast::hash), &["has format 255, this program knows ", "start that version"]);
     refused(newer(|_| 0), &["is damaged", "checksum"]);
@@ -348,7 +355,7 @@ fn a_newer_format_and_every_flipped_bit_are_noticed() {
 #[test]
 fn a_file_that_was_cut_off_is_damaged_at_every_length() {
     let identity = SimulatedDir::new(1).open(&three()).expect("new");
-    for length in 0..small_file::seal(&identity).len() as u64 {
+    for length in 0..file_bytes(&identity) {
         let dir = SimulatedDir::new(1);
         dir.open(&three()).expect("new");
         dir.disk.truncate(IDENTITY_FILE, length).expect("there");

@@ -12,8 +12,7 @@ use kontiki_storage::machine::Load;
 use kontiki_storage::system;
 use kontiki_types::namespace::Namespaces;
 use kontiki_types::{
-    CallError, Error, ErrorKind, Fault, Level, NamespaceId, NodeId, PartitionId, Reject, Version,
-    key,
+    CallError, Error, ErrorKind, Level, NamespaceId, NodeId, PartitionId, Reject, Version, key,
 };
 
 use crate::base::env::{DataDir, Env};
@@ -59,9 +58,7 @@ impl Loader {
         let level = small_file::level(dir.as_ref(), IDENTITY_FILE)?;
         let engine = dir
             .engine(&RocksOptions { block_cache_bytes: CACHE_BYTES, ..RocksOptions::default() })?;
-        let log = dir.log().map_err(|error| {
-            Fault::io(format!("opening the raft log in {}", path.display()), error)
-        })?;
+        let log = super::open_log(dir.as_ref(), path)?;
         let offline = Offline::open(log, identity.store, LogOptions::default(), engine)?;
         match begin(offline, identity.node, Version::from_ms((env.wall_ms)())) {
             Ok(_) if level < Level::OLDEST => Err(storage(format!(
