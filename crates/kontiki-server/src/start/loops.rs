@@ -151,15 +151,9 @@ impl Loops<'_> {
         };
 
         vec![
-            loops.spawn(
+            self.spawn(
                 "detecting failed peers",
-                failure_detector::run(
-                    map.clone(),
-                    network.clone(),
-                    replicas.clone(),
-                    stopping.clone(),
-                    ended,
-                ),
+                failure_detector::run(map.clone(), network.clone(), replicas.clone(), ended),
             ),
             self.spawn(
                 "following the access rules",
@@ -218,12 +212,9 @@ impl Loops<'_> {
                     of_callers,
                 ),
             ),
-            loops.spawn(
-                "fetching the map",
-                map_sync::run(fetcher, replicas.clone(), stopping.clone()),
-            ),
+            self.spawn("fetching the map", map_sync::run(fetcher, replicas.clone())),
             self.spawn("notifying clients of splits", map_sync::inform(map.clone(), all_clients())),
-            loops.spawn(
+            self.spawn(
                 "pinging peers",
                 ping::run(
                     this.clone(),
@@ -321,7 +312,7 @@ impl Loops<'_> {
                 ),
             ),
             self.spawn("deciding readiness", readiness.run(standing.clone(), options.balance)),
-            loops.spawn(
+            self.spawn(
                 "announcing this node's address",
                 announce::run(own.clone(), standing.clone(), map.clone(), network.clone()),
             ),
@@ -349,7 +340,7 @@ impl Loops<'_> {
             ),
             self.spawn("deciding dormancy", dormancy::run(this.clone(), configured())),
             self.spawn("finding moved members", address_discovery::run(fetcher, configured())),
-            loops.spawn(
+            self.spawn(
                 "placement",
                 driver::run(
                     this.clone(),

@@ -33,19 +33,14 @@ pub(crate) async fn run(
     loop {
         let known = map.borrow_and_update().clone();
         if is_elsewhere(&own, &standing, &known) {
-            tokio::select! {
-                told = announce(&own, &map_copy, &network, &known) => {
-                    standing.note(Event::Unannounced(told.err()))
-                }
-                () = standing.stopping.cancelled() => return,
-            }
+            let told = announce(&own, &map_copy, &network, &known).await;
+            standing.note(Event::Unannounced(told.err()));
         } else {
             standing.note(Event::Unannounced(None));
         }
         tokio::select! {
             changed = map.changed() => if changed.is_err() { return },
             () = sleep(POLL_EVERY), if is_elsewhere(&own, &standing, &known) => {}
-            () = standing.stopping.cancelled() => return,
         }
     }
 }

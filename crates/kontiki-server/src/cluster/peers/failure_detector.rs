@@ -20,7 +20,6 @@ use kontiki_client::Dial;
 use kontiki_types::NodeId;
 use tokio::sync::mpsc::Receiver;
 use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
 
 use crate::state::{MapCopy, Network, Replicas};
 
@@ -42,7 +41,6 @@ pub(crate) async fn run(
     map_copy: Arc<MapCopy>,
     network: Arc<Network>,
     replicas: Arc<Replicas>,
-    stopping: CancellationToken,
     mut ended: Receiver<NodeId>,
 ) {
     let look = |node| {
@@ -84,7 +82,7 @@ pub(crate) async fn run(
                     looks.push(look(node));
                 }
             }
-            () = stopping.cancelled() => return,
+            else => return,
         }
     }
 }

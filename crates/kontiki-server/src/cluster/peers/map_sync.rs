@@ -27,7 +27,6 @@ use kontiki_types::problem::{Problem, Severity, code};
 use kontiki_types::{CallError, ClusterId, NodeId, PartitionId, PartitionMap};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, sleep, sleep_until};
-use tokio_util::sync::CancellationToken;
 
 use crate::base::remote::remote;
 use crate::directory::members;
@@ -61,24 +60,17 @@ pub(crate) struct Fetcher {
 }
 
 /// Runs until the node stops.
-pub(crate) async fn run(fetcher: Fetcher, replicas: Arc<Replicas>, stopping: CancellationToken) {
+pub(crate) async fn run(fetcher: Fetcher, replicas: Arc<Replicas>) {
     let mut suspicions = fetcher.map.suspicions();
     let mut next = Instant::now();
     for round in 0_usize.. {
         let suspected = tokio::select! {
             changed = suspicions.changed() => if changed.is_err() { return } else { true },
             () = sleep_until(next) => false,
-            () = stopping.cancelled() => return,
         };
-        tokio::select! {
-            () = ask(&fetcher, suspected, round) => {}
-            () = stopping.cancelled() => return,
-        }
+        ask(&fetcher, suspected, round).await;
         next = Instant::now() + polling_interval(&replicas, &fetcher.map);
-        tokio::select! {
-            () = fetcher.dormancy.pause(ASK_RETRY_AFTER) => {}
-            () = stopping.cancelled() => return,
-        }
+        fetcher.dormancy.pause(ASK_RETRY_AFTER).await;
     }
 }
 

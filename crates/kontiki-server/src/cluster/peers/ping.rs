@@ -13,7 +13,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt as _;
 use futures::future::join_all;
 use kontiki_types::NodeId;
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -53,10 +52,8 @@ pub(crate) async fn run(this: ThisNode, transport: Arc<Peers>, lease: Duration) 
     let mut ticks = interval(ASK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        tokio::select! {
-            _ = this.dormancy.until_awake().then(|()| ticks.tick()) => {}
-            () = this.stopping.cancelled() => return,
-        }
+        this.dormancy.until_awake().await;
+        ticks.tick().await;
 
         let map = this.map.current();
         let others = map.nodes.iter().filter(|node| node.state.is_member() && node.id != this.node);
@@ -103,10 +100,8 @@ pub(crate) async fn run(this: ThisNode, transport: Arc<Peers>, lease: Duration) 
             )
         }));
 
-        let (fsyncs_us, conditions): (Vec<(NodeId, u64)>, Vec<Option<Condition>>) = tokio::select! {
-            answers = asked => answers.into_iter().unzip(),
-            () = this.stopping.cancelled() => return,
-        };
+        let (fsyncs_us, conditions): (Vec<(NodeId, u64)>, Vec<Option<Condition>>) =
+            asked.await.into_iter().unzip();
         for ((node, fsync_us), condition) in fsyncs_us.iter().zip(&conditions) {
             this.peers.note_disk(*node, *fsync_us, *condition);
         }

@@ -141,10 +141,7 @@ pub(crate) async fn run(
 
     let mut pause = POLL_SOON;
     loop {
-        tokio::select! {
-            () = driver.this.dormancy.pause(pause) => {}
-            () = driver.this.stopping.cancelled() => return,
-        }
+        driver.this.dormancy.pause(pause).await;
 
         let leads =
             |node| driver.this.replicas.all().iter().any(|group| group.leader() == Some(node));
@@ -159,11 +156,7 @@ pub(crate) async fn run(
             }
             Some(system) => {
                 driver.lull = None;
-                let this = driver.this.clone();
-                tokio::select! {
-                    pause = driver.look(&system, moves) => pause,
-                    () = this.stopping.cancelled() => return,
-                }
+                driver.look(&system, moves).await
             }
             None => {
                 driver.this.leaders.note_view(None);
