@@ -230,7 +230,6 @@ fn leads(counts: &BTreeMap<NodeId, usize>, node: NodeId) -> isize {
 }
 
 fn homeward(descriptor: &Descriptor, from: NodeId, to: NodeId) -> i8 {
-    let home =
-        descriptor.replicas.iter().find(|replica| replica.votes()).map(|replica| replica.node);
+    let home = descriptor.voters().next().map(|replica| replica.node);
     i8::from(home == Some(to)) - i8::from(home == Some(from))
 }

@@ -48,7 +48,7 @@ impl Default for Periods {
 
 /// Measures the load of one partition, for one leader and one key range. Loads are in us per
 /// second.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Gauge {
     periods: Periods,
     /// The most recent ticks, each with its duration and its cost in ns.
@@ -64,13 +64,7 @@ pub struct Gauge {
 impl Gauge {
     /// Creates a gauge with no measurements.
     pub fn new(periods: Periods) -> Self {
-        Self {
-            periods,
-            ticks: VecDeque::new(),
-            peaks: VecDeque::new(),
-            open_peak: (Duration::ZERO, 0),
-            finder: None,
-        }
+        Self { periods, ..Self::default() }
     }
 
     /// Records the total cost and the samples of the requests since the last tick.

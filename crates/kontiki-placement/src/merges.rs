@@ -10,7 +10,6 @@
 //!
 //! Replica balancing skips the partitions in [`pairs`], so it cannot undo these moves.
 
-use kontiki_types::command::Route;
 use kontiki_types::{ClockKind, Descriptor, PartitionId};
 
 use crate::limits::{APPLY_US, LEASE_PERCENT_MAX, hot_load_us, least_split_bytes};
@@ -102,9 +101,7 @@ pub(crate) fn merge(view: &View) -> Option<Step> {
     if let Some((left, right)) =
         pairs.iter().find(|(left, right)| move_towards(view, &probation, left, right).is_none())
     {
-        let route =
-            |descriptor: &Descriptor| Route { partition: descriptor.id, epoch: descriptor.epoch };
-        return Some(Step::Merge { left: route(left), right: route(right) });
+        return Some(Step::Merge { left: left.route(), right: right.route() });
     }
     let is_steady = !view.map.partitions.iter().any(Descriptor::is_changing);
     pairs

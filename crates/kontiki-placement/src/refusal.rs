@@ -219,12 +219,7 @@ pub fn can_remove(view: &View, node: NodeId, force: bool) -> Result<(), Refusal>
     }
 
     for descriptor in view.by_id() {
-        let named: Vec<_> = descriptor
-            .replicas
-            .iter()
-            .filter(|replica| replica.votes())
-            .map(|replica| replica.node)
-            .collect();
+        let named: Vec<_> = descriptor.voters().map(|replica| replica.node).collect();
         do_without(view, descriptor.id, &named, node)?;
     }
 
@@ -259,8 +254,8 @@ pub fn can_remove(view: &View, node: NodeId, force: bool) -> Result<(), Refusal>
 /// Returns whether a partition has permanently lost its quorum, in which case its membership cannot
 /// have changed since.
 fn is_given_up(view: &View, descriptor: &Descriptor) -> bool {
-    let voters = || descriptor.replicas.iter().filter(|replica| replica.votes());
-    voters().filter(|replica| view.state(replica.node).is_member()).count() * 2 <= voters().count()
+    let members = descriptor.voters().filter(|replica| view.state(replica.node).is_member());
+    members.count() * 2 <= descriptor.voters().count()
 }
 
 /// Checks that these voters of a partition keep a quorum without `node`.

@@ -49,7 +49,7 @@ pub(super) enum Finding {
     Key(Bytes),
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct SplitKeyFinder {
     window: Duration,
     age: Duration,
@@ -64,14 +64,7 @@ pub(super) struct SplitKeyFinder {
 
 impl SplitKeyFinder {
     pub(super) fn new(window: Duration) -> Self {
-        Self {
-            window,
-            age: Duration::ZERO,
-            samples: Vec::new(),
-            seen: 0,
-            before: None,
-            finding: None,
-        }
+        Self { window, ..Self::default() }
     }
 
     pub(super) fn finding(&self) -> Option<&Finding> {

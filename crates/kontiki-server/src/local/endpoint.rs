@@ -19,6 +19,7 @@ use kontiki_types::{
 };
 
 use super::Local;
+use super::report::time_in;
 use crate::state::admission::SMALL_ROWS_MAX;
 use crate::state::paused::InlineShare;
 use crate::watch::HistoryQueue;
@@ -192,12 +193,7 @@ impl EmbeddedNode for Local {
     }
 
     fn report_retries(&self, report: CallReport) {
-        let lost = report
-            .stages
-            .iter()
-            .filter(|time| time.stage == Stage::Routing)
-            .map(|time| time.took)
-            .sum();
+        let lost = time_in(&report, Stage::Routing);
         self.publish(report, lost);
     }
 }

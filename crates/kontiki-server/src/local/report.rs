@@ -80,6 +80,11 @@ struct Ended {
     error: Option<&'static str>,
 }
 
+/// Returns how long a call has spent in a stage.
+pub(super) fn time_in(report: &CallReport, stage: Stage) -> Duration {
+    report.stages.iter().filter(|time| time.stage == stage).map(|time| time.took).sum()
+}
+
 impl Local {
     /// Returns the span in which this node serves a call.
     #[cold]
@@ -117,12 +122,7 @@ impl Local {
         }
         // Some reads deliberately wait for a future write, so that wait does not count towards the
         // slow-call threshold.
-        let intended: Duration = report
-            .stages
-            .iter()
-            .filter(|time| time.stage == Stage::Version)
-            .map(|time| time.took)
-            .sum();
+        let intended = time_in(&report, Stage::Version);
         self.publish(report, call.took.saturating_sub(intended));
     }
 

@@ -102,9 +102,9 @@ impl Local {
                 let clock = group.advance_clock(to).await;
                 self.of_whole(&group, route, clock).map(Response::AdvanceClock)
             }),
-            Request::ApplyTxnStep(ApplyTxnStep { route, step, waits }) => Box::pin(async move {
-                self.step_now(route, step, waits, timeout).await.map(Response::ApplyTxnStep)
-            }),
+            Request::ApplyTxnStep(ApplyTxnStep { route, step, waits }) => {
+                self.step_now(route, step, waits, timeout).map_ok(Response::ApplyTxnStep).boxed()
+            }
             Request::EndTurns(EndTurns { route, keys, turn }) => {
                 ready(self.end_turns(route, keys, &turn).map(Response::EndTurns)).boxed()
             }
@@ -119,23 +119,23 @@ impl Local {
                         .map(Response::RenewLeases)
                 })
             }
-            Request::ListLeases(ListLeases { route, namespace, listing }) => Box::pin(async move {
-                self.leases_now(route, namespace, listing, timeout).await.map(Response::ListLeases)
-            }),
+            Request::ListLeases(ListLeases { route, namespace, listing }) => self
+                .leases_now(route, namespace, listing, timeout)
+                .map_ok(Response::ListLeases)
+                .boxed(),
             Request::GetTtl(GetTtl { route, key }) => {
                 self.ttl_now(route, key, timeout).map_ok(Response::GetTtl).boxed()
             }
-            Request::ListLifetimes(ListLifetimes { route, range, at }) => Box::pin(async move {
-                self.lifetimes_now(route, range, at, timeout).await.map(Response::ListLifetimes)
-            }),
+            Request::ListLifetimes(ListLifetimes { route, range, at }) => self
+                .lifetimes_now(route, range, at, timeout)
+                .map_ok(Response::ListLifetimes)
+                .boxed(),
 
             Request::TransferLeader(TransferLeader { partition, to }) => {
                 self.transfer_leader_now(partition, to).map_ok(Response::TransferLeader).boxed()
             }
             Request::ChangeCluster(ChangeCluster { change }) => {
-                Box::pin(
-                    async move { self.change_cluster(change).await.map(Response::ChangeCluster) },
-                )
+                self.change_cluster(change).map_ok(Response::ChangeCluster).boxed()
             }
             Request::Readmit(Readmit { addr }) => Box::pin(async move {
                 readmission::readmit(this, origin, &addr).await.map(Response::Readmit)
@@ -153,9 +153,7 @@ impl Local {
                 Ok(Response::SetReplicas(()))
             }),
             Request::CheckSpan(request) => {
-                Box::pin(
-                    async move { self.check_span(request, timeout).await.map(Response::CheckSpan) },
-                )
+                self.check_span(request, timeout).map_ok(Response::CheckSpan).boxed()
             }
             Request::CheckPage(request) => Box::pin(async move {
                 self.authorize("Diagnostics/CheckPage", Need::Node)?;
@@ -178,9 +176,7 @@ impl Local {
                 self.reports_now(settings).map_ok(Response::GetReports).boxed()
             }
             Request::ApplyReshapeStep(ApplyReshapeStep { partition, step }) => {
-                Box::pin(async move {
-                    self.reshape_step_now(partition, step).await.map(Response::ApplyReshapeStep)
-                })
+                self.reshape_step_now(partition, step).map_ok(Response::ApplyReshapeStep).boxed()
             }
 
             Request::ListNamespaces(ListNamespaces { selection }) => {

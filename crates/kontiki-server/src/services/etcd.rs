@@ -13,8 +13,7 @@ use kontiki_tls::{Leaf, is_same_secret, login};
 use kontiki_types::access::{self, Need, Policy, Proof, Rules};
 use kontiki_types::namespace::Quotas;
 use kontiki_types::{
-    Bytes, CallError, ClusterId, Denial, Descriptor, Error, KeyRange, NamespaceId, NodeId,
-    PartitionMap,
+    Bytes, CallError, ClusterId, Denial, Error, NamespaceId, NodeId, PartitionMap,
 };
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -27,6 +26,7 @@ use super::names_caller;
 use crate::base::etcd::{EtcdOptions, Scheme, Served, WriteSnapshot};
 use crate::base::options::NodeOptions;
 use crate::state::buffers::{Account, Hold, Pool};
+use crate::state::map::holds_pinned;
 use crate::state::metrics::Form;
 use crate::state::origin::{ETCD_ANONYMOUS, Link, Origin};
 use crate::state::this_node::ThisNode;
@@ -53,18 +53,9 @@ impl Host for EtcdHost {
     }
 
     fn pinned(&self, name: &str) -> Option<NamespaceId> {
-        let id = self
-            .0
-            .access
-            .policy()
-            .namespaces()
-            .named(name)
-            .filter(|found| found.gone_at_ms.is_none())?
-            .id;
-        self.map()
-            .lookup(&KeyRange::namespace(id).start)
-            .is_some_and(Descriptor::is_pinned)
-            .then_some(id)
+        let policy = self.0.access.policy();
+        let id = policy.namespaces().named(name).filter(|found| found.gone_at_ms.is_none())?.id;
+        holds_pinned(&self.map(), id).then_some(id)
     }
 
     fn has_auth(&self) -> bool {
@@ -272,16 +263,14 @@ impl EtcdCaller {
         self.proof().is_some_and(|proof| proof.until_ms.is_some())
     }
 
-    fn is_node(&self) -> bool {
-        self.proof().is_some_and(|proof| matches!(proof.caller, access::Caller::Node { .. }))
-    }
-
     /// Returns whether the port admits this connection without asking for a user. A node's
     /// certificate needs no such admission, and that of a removed node must not get it.
     fn is_anonymous(&self) -> bool {
         let takes_certificates = self.port.has_own_authorities || self.port.options.any_certificate;
         self.port.options.is_open
-            || (takes_certificates && self.has_trusted_certificate() && !self.is_node())
+            || (takes_certificates
+                && self.has_trusted_certificate()
+                && !self.connection.is_from_node())
     }
 
     /// Returns the user names in a certificate. etcd takes only the exact common name. With the
@@ -386,7 +375,7 @@ impl Caller for EtcdCaller {
     fn certified_user(&self) -> Option<Arc<dyn Caller>> {
         let options = &self.port.options;
         let leaf = self.leaf().filter(|_| self.has_trusted_certificate())?;
-        let is_removed_node = self.is_node() && self.name().is_none();
+        let is_removed_node = self.connection.is_from_node() && self.name().is_none();
         if is_removed_node || (self.port.has_own_authorities && !options.has_client_cert_auth) {
             return None;
         }

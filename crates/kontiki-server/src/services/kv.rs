@@ -31,7 +31,6 @@ use kontiki_proto::v1::kv_server::Kv;
 use kontiki_proto::v1::pinned_server::Pinned;
 use kontiki_proto::wire::ITEM_BYTES;
 use kontiki_proto::{ROWS_BYTES_METADATA, v1};
-use kontiki_types::access::Caller;
 use kontiki_types::command::Route;
 use kontiki_types::txn::{Branch, Txn};
 use kontiki_types::{Bytes, Read, ReadLevel, ReadReply, Reject, Version, Write, WriteReply};
@@ -166,11 +165,8 @@ impl NodeService {
     fn calls_of(&self, body: &Undecoded) -> Calls {
         let this = self.local.this();
         let origin = self.local.origin();
-        let is_node = origin
-            .link
-            .as_ref()
-            .is_some_and(|link| matches!(link.proof.caller, Caller::Node { .. }));
-        let may_step = !this.access.is_closed() || (is_node && origin.on_behalf.is_none());
+        let may_step =
+            !this.access.is_closed() || (origin.is_from_node() && origin.on_behalf.is_none());
         Calls::new(
             body,
             this.buffers.as_ref().map(|buffers| (buffers.requests.clone(), origin.account())),

@@ -27,7 +27,7 @@ use crate::start::handoff::Handoff;
 use crate::start::loops::{AuditRows, Clients, Loops};
 use crate::start::running::{Ground, Running};
 use crate::start::site::{Member, Ports, Settings};
-use crate::start::sockets::{Sockets, acceptor};
+use crate::start::sockets::Sockets;
 use crate::start::upkeep;
 use crate::state::admission::Admission;
 use crate::state::buffers::Buffers;
@@ -365,22 +365,16 @@ impl Assembled {
             sockets.descriptors_max / GRPC_SHARE / (1 + u64::from(!sockets.etcd.is_empty()));
         #[cfg(feature = "etcd")]
         if !sockets.etcd.is_empty() {
-            let front = super::etcd::start(
-                &settings.env,
-                options,
-                this,
-                client,
-                settings.options.etcd_snapshots,
-                (sockets.etcd, places),
-            )?;
+            let front =
+                super::etcd::start(&settings.env, options, this, client, (sockets.etcd, places))?;
             self.run([this.loops.spawn("serving etcd's API", front)]);
         }
 
         if options.listens() {
             let services = grpc::Services::new(this.clone(), client.clone(), links.peers.clone())?;
-            let acceptor = acceptor(this.access.guard().cloned(), this);
-            let acceptor = acceptor
-                .map(|acceptor| Acceptor { is_tls_only: sockets.tls_only.grpc, ..acceptor });
+            let acceptor = this.access.guard().map(|guard| {
+                Acceptor::new(guard.clone(), this.wall_ms.clone(), sockets.tls_only.grpc)
+            });
             let incoming = Incoming::new(sockets.grpc, acceptor, places, this.aborting.clone());
             this.problems.monitor_port(incoming.limit.clone());
             self.run([

@@ -15,9 +15,8 @@ use kontiki_types::problem::{Problem, Severity, code};
 use tokio::task::JoinSet;
 use tonic::transport::server::Connected as _;
 
-use super::sockets::acceptor;
 use crate::base::env::{Env, Listener};
-use crate::base::etcd::{EtcdOptions, Scheme, WriteSnapshot};
+use crate::base::etcd::{EtcdOptions, Scheme};
 use crate::base::options::NodeOptions;
 use crate::services::etcd::{EtcdCaller, EtcdHost, EtcdPort};
 use crate::state::this_node::ThisNode;
@@ -178,7 +177,6 @@ pub(super) fn start(
     options: &NodeOptions,
     this: &ThisNode,
     client: &Client,
-    snapshots: Option<WriteSnapshot>,
     (listeners, places): (Listeners, u64),
 ) -> Result<impl Future<Output = ()> + use<>, Error> {
     let etcd = options.etcd.clone();
@@ -203,17 +201,15 @@ pub(super) fn start(
         (Scheme::Https, _) | (Scheme::Unstated, Some(_)) => format!("https://{addr}"),
     });
     let url = texts.next().unwrap_or_default();
-    let host = EtcdHost(this.clone(), tuning(options, texts.collect()), snapshots);
+    let host = EtcdHost(this.clone(), tuning(options, texts.collect()), options.etcd_snapshots);
     warn_of_exposure(options, this);
     tracing::info!(%url, namespace = etcd.namespace, "the node answers the clients of etcd");
 
-    let namespace = etcd.namespace;
-    let version = etcd.version;
     let seed = env.seed.wrapping_add(this.own.incarnation().nonce);
     let settings = Settings {
-        namespace,
+        namespace: etcd.namespace,
         url,
-        version,
+        version: etcd.version,
         progress_every: etcd.progress_every,
         compact_after: etcd.compact_after,
         seed,
@@ -232,7 +228,7 @@ pub(super) fn start(
         };
         let is_tls_only = served.scheme == Scheme::Https;
         let acceptor =
-            acceptor(guard.clone(), this).map(|acceptor| Acceptor { is_tls_only, ..acceptor });
+            guard.clone().map(|guard| Acceptor::new(guard, this.wall_ms.clone(), is_tls_only));
         let connections = Incoming::new(listener, acceptor, share, this.aborting.clone());
         this.problems.monitor_port(connections.limit.clone());
         incoming

@@ -359,8 +359,12 @@ impl Running {
     /// Transfers the leadership of every partition that this node leads to another voter. The
     /// transfers run concurrently, because each takes an election.
     async fn hand_over(&self) {
-        let led = self.this.replicas.all().into_iter().filter(Group::is_leader);
-        let transfers = led.zip(0..).map(|(group, turn)| hand_over(self.this.node, group, turn));
+        let transfers = self
+            .this
+            .replicas
+            .led()
+            .zip(0..)
+            .map(|(group, turn)| hand_over(self.this.node, group, turn));
         join_all(transfers).await;
     }
 

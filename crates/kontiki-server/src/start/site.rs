@@ -231,8 +231,7 @@ fn http_acceptor(
         .chain(options.http_listen.clone())
         .collect();
     let guard = options.security.guard(env, StoreId::default(), addrs, "http/1.1")?;
-    let acceptor = guard.map(|guard| Acceptor::new(guard, env.wall_ms.clone()));
-    Ok(acceptor.map(|acceptor| Acceptor { is_tls_only: sockets.tls_only.http, ..acceptor }))
+    Ok(guard.map(|guard| Acceptor::new(guard, env.wall_ms.clone(), sockets.tls_only.http)))
 }
 
 /// A locked data directory.

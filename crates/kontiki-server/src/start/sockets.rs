@@ -2,17 +2,13 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use kontiki_tls::Guard;
 use kontiki_types::{Error, ErrorKind};
 
 use crate::base::env::{Accepted, Env, Listener};
 use crate::base::options::{LISTEN_ANYWHERE, NodeOptions, TlsOnly};
 use crate::start::own_port::is_name;
-use crate::state::this_node::ThisNode;
-use crate::transport::handshake::Acceptor;
 
 /// The sockets that a node listens on.
 pub(super) struct Sockets {
@@ -53,12 +49,6 @@ impl Sockets {
         }
         Ok(Self { grpc, addr, http, etcd, descriptors_max: env.listen.descriptors_max(), tls_only })
     }
-}
-
-/// Returns the TLS acceptor for a port of a running node, if the node uses TLS.
-pub(super) fn acceptor(guard: Option<Arc<dyn Guard>>, this: &ThisNode) -> Option<Acceptor> {
-    let clock = this.clone();
-    Some(Acceptor::new(guard?, Arc::new(move || clock.wall_ms())))
 }
 
 async fn listen(

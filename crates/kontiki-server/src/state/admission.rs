@@ -45,24 +45,16 @@ pub(crate) struct Admission {
 impl Admission {
     /// Creates the limits, with all slots free.
     pub(crate) fn new(options: AdmissionOptions) -> Self {
-        let reads = Slots::new(options.reads_max);
-        let scans = Slots::new(options.scans_max * SMALL_PAGES);
-        let write_bytes = Slots::new(options.write_bytes_max);
-        let forwards = Arc::new(Semaphore::new(options.forwards_max));
-        let paused_scans = PausedStreams::new(options.forwards_max);
-        let inline_reads = InlineBudget::of(options.reads_max);
-        let inline_write_bytes = InlineBudget::of(options.write_bytes_max);
-        let is_closed = AtomicBool::new(false);
         Self {
+            is_closed: AtomicBool::new(false),
+            reads: Slots::new(options.reads_max),
+            scans: Slots::new(options.scans_max * SMALL_PAGES),
+            write_bytes: Slots::new(options.write_bytes_max),
+            forwards: Arc::new(Semaphore::new(options.forwards_max)),
+            paused_scans: PausedStreams::new(options.forwards_max),
+            inline_reads: InlineBudget::of(options.reads_max),
+            inline_write_bytes: InlineBudget::of(options.write_bytes_max),
             options,
-            is_closed,
-            reads,
-            scans,
-            write_bytes,
-            forwards,
-            paused_scans,
-            inline_reads,
-            inline_write_bytes,
         }
     }
 

@@ -27,9 +27,7 @@ impl Connectivity {
 
     /// Returns the voters that are connected to a majority, if `node` is a voter that is not.
     pub(crate) fn successors(&self, node: NodeId, partition: &Descriptor) -> Vec<NodeId> {
-        let voters = || {
-            partition.replicas.iter().filter(|replica| replica.votes()).map(|replica| replica.node)
-        };
+        let voters = || partition.voters().map(|replica| replica.node);
         let is_majority = |count: usize| count * 2 > voters().count();
 
         let unbroken = voters().filter(|voter| !self.is_broken(node, *voter)).count();

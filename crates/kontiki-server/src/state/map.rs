@@ -6,13 +6,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
 use kontiki_raft::{Member, Members, Suspicion};
-use kontiki_types::{Incarnation, NodeId, PartitionMap, StoreId};
+use kontiki_types::{
+    Descriptor, Incarnation, KeyRange, NamespaceId, NodeId, PartitionMap, StoreId,
+};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::directory::peers::Remembered;
 
 /// The node's copy of the map, shared by everything that must find a partition or a node.
+#[derive(Default)]
 pub(crate) struct MapCopy {
     /// Incremented whenever something suggests that the map is stale and should be fetched from the
     /// other members.
@@ -69,20 +72,15 @@ pub(crate) fn merge(map: &mut PartitionMap, other: &PartitionMap) {
     }
 }
 
+/// Returns whether the map has a pinned partition for a namespace.
+pub(crate) fn holds_pinned(map: &PartitionMap, id: NamespaceId) -> bool {
+    map.lookup(&KeyRange::namespace(id).start).is_some_and(Descriptor::is_pinned)
+}
+
 impl MapCopy {
     /// Creates an empty map with the initial member addresses.
     pub(crate) fn new(members: Vec<(NodeId, String)>) -> Self {
-        Self {
-            suspicions: watch::Sender::new(0),
-            suspected: Mutex::default(),
-            members,
-            current: watch::Sender::new(Arc::default()),
-            found: Mutex::default(),
-            announced: Mutex::default(),
-            heard: watch::Sender::new(Arc::default()),
-            remembered: OnceLock::new(),
-            older_copies: Mutex::default(),
-        }
+        Self { members, ..Self::default() }
     }
 
     /// Adds more initial member addresses.

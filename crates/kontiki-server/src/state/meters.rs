@@ -48,6 +48,7 @@ impl InFlight {
 }
 
 /// The cost of a partition's requests, and samples of their keys.
+#[derive(Default)]
 struct Costs {
     /// The total cost of all requests so far, according to the cost model.
     price_ns: AtomicU64,
@@ -59,6 +60,7 @@ struct Costs {
 
 /// The load counters of one partition. They are valid until its leader changes, or it is split or
 /// merged.
+#[derive(Default)]
 pub(crate) struct Meter {
     /// The range epoch.
     pub(crate) range_epoch: u64,
@@ -164,21 +166,9 @@ impl Meters {
 impl Meter {
     /// A meter that has counted nothing.
     pub(crate) fn new(range_epoch: u64) -> Self {
-        let costs = Costs {
-            price_ns: AtomicU64::new(0),
-            sample_shift: AtomicU32::new(NO_SAMPLES),
-            samples: Mutex::default(),
-        };
-        Self {
-            range_epoch,
-            costs: Arc::new(costs),
-            apply_ns: AtomicU64::new(0),
-            writes: AtomicU64::new(0),
-            written_bytes: AtomicU64::new(0),
-            overlap: AtomicI64::new(0),
-            size: Mutex::default(),
-            figures: Mutex::default(),
-        }
+        let meter = Self { range_epoch, ..Self::default() };
+        meter.sample_for(None);
+        meter
     }
 
     /// Returns the total cost of all requests so far.

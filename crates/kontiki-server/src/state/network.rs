@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use kontiki_client::rpc::Remote;
+use kontiki_client::rpc::request::TypedRequest;
+use kontiki_client::rpc::{EndpointExt as _, Remote};
 use kontiki_client::{Client, ClientOptions, Dial};
 use kontiki_types::CallError;
 
@@ -80,6 +81,16 @@ impl Network {
     /// Returns a handle to the member of this cluster at an address.
     pub(crate) fn member_at(&self, addr: &str) -> Result<Remote, CallError> {
         remote(&self.dial, addr, Some(self.own.identity().cluster), &ClientOptions::default())
+    }
+
+    /// Sends one request to the member of this cluster at an address.
+    pub(crate) async fn ask<R: TypedRequest>(
+        &self,
+        addr: &str,
+        request: R,
+        timeout: Duration,
+    ) -> Result<R::Reply, CallError> {
+        self.member_at(addr)?.send(request, timeout).await
     }
 
     /// Returns the timeout for a step that may take `base` without a network, and needs this many

@@ -111,6 +111,11 @@ impl Origin {
             .is_some_and(|link| link.proof.caller != Caller::Anonymous || link.leaf.get().is_some())
     }
 
+    /// Returns whether the connection's peer has presented the credentials of a node.
+    pub(crate) fn is_from_node(&self) -> bool {
+        self.link.as_ref().is_some_and(|link| matches!(link.proof.caller, Caller::Node { .. }))
+    }
+
     /// Returns the account to which this connection's memory is charged. The number is unique among
     /// the open connections.
     pub(crate) fn account(&self) -> usize {

@@ -44,13 +44,7 @@ impl Observed<'_> {
             let is_available = |node: NodeId| {
                 if node == self.node { own.is_some() } else { self.reachable.contains(&node) }
             };
-            let voters = || {
-                descriptor
-                    .replicas
-                    .iter()
-                    .filter(|replica| replica.votes())
-                    .map(|replica| replica.node)
-            };
+            let voters = || descriptor.voters().map(|replica| replica.node);
             let all = voters().count();
             let available = voters().filter(|node| is_available(*node)).count();
             let has_leader = match own {

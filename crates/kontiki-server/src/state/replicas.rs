@@ -58,6 +58,11 @@ impl Replicas {
         self.groups.load().as_ref().map(|groups| groups.all()).unwrap_or_default()
     }
 
+    /// The replicas that consider themselves leader.
+    pub(crate) fn led(&self) -> impl Iterator<Item = Group> + use<> {
+        self.all().into_iter().filter(Group::is_leader)
+    }
+
     /// The leader of each partition, as far as this node's replicas know it.
     pub(crate) fn leaders(&self) -> BTreeMap<PartitionId, NodeId> {
         self.all().iter().filter_map(|group| Some((group.partition(), group.leader()?))).collect()

@@ -58,15 +58,15 @@ async fn refuse_plaintext(mut io: Box<dyn Io>) -> io::Result<u64> {
 
 /// Performs the server side of the handshakes on one port.
 pub(crate) struct Acceptor {
-    pub guard: Arc<dyn Guard>,
-    pub wall_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
+    guard: Arc<dyn Guard>,
+    wall_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
     /// Whether the port refuses plaintext.
-    pub is_tls_only: bool,
+    is_tls_only: bool,
     /// When a warning was last logged about a node whose certificate has expired but is in its
     /// grace period.
-    pub warned_of_grace: Mutex<Option<Instant>>,
+    warned_of_grace: Mutex<Option<Instant>>,
     /// When a warning was last logged about a refused connection.
-    pub warned_of_refusal: Mutex<Option<Instant>>,
+    warned_of_refusal: Mutex<Option<Instant>>,
 }
 
 /// Returns whether a warning may be logged now, and if so records the time.
@@ -80,12 +80,15 @@ fn is_due(warned: &Mutex<Option<Instant>>) -> bool {
 }
 
 impl Acceptor {
-    /// Creates an acceptor that allows both TLS and plaintext.
-    pub(crate) fn new(guard: Arc<dyn Guard>, wall_ms: Arc<dyn Fn() -> u64 + Send + Sync>) -> Self {
+    pub(crate) fn new(
+        guard: Arc<dyn Guard>,
+        wall_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
+        is_tls_only: bool,
+    ) -> Self {
         Self {
             guard,
             wall_ms,
-            is_tls_only: false,
+            is_tls_only,
             warned_of_grace: Mutex::default(),
             warned_of_refusal: Mutex::default(),
         }

@@ -19,8 +19,8 @@ use kontiki_types::access::{
 use kontiki_types::logins::Logins;
 use kontiki_types::namespace::{Namespace, NamespaceChange, Namespaces};
 use kontiki_types::{
-    Bytes, CallError, ClusterLevel, Condition, Descriptor, KeyRange, Level, NamespaceId, NodeId,
-    Op, PartitionMap, Reject, encoding,
+    Bytes, CallError, ClusterLevel, Condition, Level, NamespaceId, NodeId, Op, PartitionMap,
+    Reject, encoding,
 };
 use serde::Serialize;
 
@@ -31,6 +31,7 @@ use crate::cluster::members::{changes, replication};
 use crate::cluster::system::audit;
 use crate::cluster::system::survey::Statuses;
 use crate::cluster::system::system_write::{newest, write, write_if};
+use crate::state::map::holds_pinned;
 use crate::state::origin::Origin;
 use crate::state::this_node::ThisNode;
 use crate::state::{Access, Disk};
@@ -164,13 +165,7 @@ async fn change_namespace_if(
     let id = change.apply(&mut table, now_ms)?;
     let mut ops = Vec::new();
     let is_pinned = table.get(id).is_some_and(Namespace::is_reserved)
-        || this
-            .system
-            .read(&system)
-            .await?
-            .map
-            .lookup(&KeyRange::namespace(id).start)
-            .is_some_and(Descriptor::is_pinned);
+        || holds_pinned(&this.system.read(&system).await?.map, id);
     if change.limits_total_bytes() && !is_pinned {
         let why = "only a pinned (etcd-compatible) namespace has a quota of total bytes; limit \
                    this one with --bytes";
@@ -199,8 +194,7 @@ async fn change_namespace_if(
         Next { rules, table, logins, conditions: Vec::new(), ops, hash, text: change.to_string() };
     if let Some(before) = policy.namespaces().named(change.name()) {
         let map = this.system.read(&system).await?.map;
-        let is_pinned =
-            |id| map.lookup(&KeyRange::namespace(id).start).is_some_and(Descriptor::is_pinned);
+        let is_pinned = |id| holds_pinned(&map, id);
         if is_replacement {
             if is_pinned(before.id) != is_pinned(id) {
                 let why = format!(

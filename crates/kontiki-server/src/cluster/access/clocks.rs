@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_client::rpc::EndpointExt as _;
 use kontiki_client::rpc::request::GetProblems;
 
 use crate::state::this_node::ThisNode;
@@ -34,8 +33,7 @@ async fn read(this: &ThisNode) -> Vec<u64> {
     let mut asked = Vec::new();
     for node in map.nodes.iter().filter(|node| node.state.is_member() && node.id != this.node) {
         asked.push(async move {
-            let member = this.network.member_at(&node.addr).ok()?;
-            Some(member.send(GetProblems, within).await.ok()?.wall_ms)
+            Some(this.network.ask(&node.addr, GetProblems, within).await.ok()?.wall_ms)
         });
     }
 

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_client::Client;
-use kontiki_client::rpc::EndpointExt as _;
 use kontiki_client::rpc::request::GetStatus;
 use kontiki_client::toolkit::backoff;
 use tokio::time::sleep;
@@ -58,7 +57,7 @@ async fn verify(own: &OwnIdentity, standing: &Standing, map_copy: &MapCopy, netw
 }
 
 async fn probe(own: &OwnIdentity, standing: &Standing, network: &Network, addr: &str) {
-    let status = async { network.member_at(addr)?.send(GetStatus, REQUEST_TIMEOUT).await }.await;
+    let status = network.ask(addr, GetStatus, REQUEST_TIMEOUT).await;
     let on_this_store =
         status.ok().filter(|status| status.node.store == Some(own.identity().store));
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use kontiki_client::admin::NodeStatus;
 use kontiki_client::rpc::request::GetStatus;
-use kontiki_client::rpc::{ClusterChange, EndpointExt as _, Join, Joined};
+use kontiki_client::rpc::{ClusterChange, Join, Joined};
 use kontiki_placement::{Refusal, View, can_decommission, can_remove, change};
 use kontiki_raft::Group;
 use kontiki_storage::system;
@@ -17,8 +17,8 @@ use kontiki_storage::system::access::{head_is, put_head};
 use kontiki_storage::system::membership::set_readmitted;
 use kontiki_types::limits::{NODES_EVER_MAX, NODES_MAX};
 use kontiki_types::{
-    Bytes, CallError, Condition, NodeId, NodeInfo, NodeState, PartitionMap, Reject, ReplicaId,
-    address, key,
+    CallError, Condition, NodeId, NodeInfo, NodeState, PartitionMap, Reject, ReplicaId, address,
+    key,
 };
 use tokio::time::timeout;
 
@@ -150,7 +150,7 @@ async fn take_in(
     ops.extend(readmission::ended(&this.system.read(system).await?, &new.addr));
 
     if !replaced.is_empty() {
-        conditions.extend(as_seen(&known));
+        conditions.extend(known.nodes.iter().filter(|info| info.state.is_member()).map(node_is));
     }
     ops.extend(
         replaced.iter().map(|old| put_node(&NodeInfo { state: NodeState::Lost, ..old.clone() })),
@@ -380,12 +380,7 @@ pub(crate) async fn answer(this: &ThisNode, node: &NodeInfo) -> Option<NodeStatu
 
 /// Like [`answer`], but uses the address even if the node is this one.
 async fn probe(network: &Network, node: &NodeInfo) -> Option<NodeStatus> {
-    let status = network
-        .member_at(&node.addr)
-        .ok()?
-        .send(GetStatus, network.allow(PROBE_TIMEOUT, 3))
-        .await
-        .ok()?;
+    let status = network.ask(&node.addr, GetStatus, network.allow(PROBE_TIMEOUT, 3)).await.ok()?;
     stranger(node, &status).is_none().then_some(status)
 }
 
@@ -572,10 +567,6 @@ async fn set_state(
     }
     tracing::info!(%node, state = %state.max(seen.state), "the node's state has changed");
     Ok(())
-}
-
-fn as_seen(known: &PartitionMap) -> impl Iterator<Item = Condition<Bytes>> {
-    known.nodes.iter().filter(|info| info.state.is_member()).map(node_is)
 }
 
 /// Records that a node no longer holds any replicas.

@@ -18,13 +18,14 @@ use kontiki_raft::Group;
 use kontiki_types::access::Need;
 use kontiki_types::namespace::NamespaceChange;
 use kontiki_types::pinned::{Body, Change, PinnedStep};
-use kontiki_types::{CallError, Descriptor, KeyRange, Reject};
+use kontiki_types::{CallError, KeyRange, Reject};
 
 use crate::cluster::access::access_change::{
     change_namespace, former_pinned_names, release_reservation,
 };
 use crate::cluster::reshape::Repartitioner;
 use crate::cluster::system::system_write::newest;
+use crate::state::map::holds_pinned;
 use crate::state::origin::Origin;
 use crate::state::this_node::ThisNode;
 
@@ -71,8 +72,7 @@ pub(crate) async fn pin(
         return Err(Reject::invalid(why).into());
     }
 
-    if !this.system.read(&system).await?.map.lookup(&keys.start).is_some_and(Descriptor::is_pinned)
-    {
+    if !holds_pinned(&this.system.read(&system).await?.map, namespace.id) {
         let why = format!(
             "the namespace {name} exists and is not pinned; rename it, or choose another name \
              (--etcd-namespace)"

@@ -35,7 +35,7 @@ pub(super) async fn run(this: &ThisNode, tick: Duration) {
     loop {
         this.dormancy.pause(tick * ROUND_TICKS).await;
         let before = std::mem::take(&mut seen);
-        for group in this.replicas.all().into_iter().filter(Group::is_leader) {
+        for group in this.replicas.led() {
             let gone = gone_in(&this.access, &group);
             let is_done = match before.get(&group.partition()) {
                 Some((known, is_done)) if *known == gone => {
@@ -50,7 +50,7 @@ pub(super) async fn run(this: &ThisNode, tick: Duration) {
 
 /// Purges without waiting for writes in flight.
 pub(super) async fn run_once(this: &ThisNode) {
-    for group in this.replicas.all().into_iter().filter(Group::is_leader) {
+    for group in this.replicas.led() {
         purge(&this.disk, &group, &gone_in(&this.access, &group)).await;
     }
 }

@@ -40,7 +40,7 @@ pub(super) struct Piece {
 pub(super) fn pieces(access: &Access, replicas: &Replicas) -> Vec<Piece> {
     let policy = access.policy();
     let mut pieces = Vec::new();
-    for group in replicas.all().into_iter().filter(Group::is_leader) {
+    for group in replicas.led() {
         let own = group.descriptor();
         pieces.extend(policy.namespaces().within(&own.range).map(|namespace| Piece {
             group: group.clone(),

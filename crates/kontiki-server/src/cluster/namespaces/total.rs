@@ -147,11 +147,7 @@ pub(crate) async fn check_room(
 /// node leads.
 pub(super) fn led(access: &Access, replicas: &Replicas) -> Usages {
     let mut usages = Usages::new();
-    for group in replicas
-        .all()
-        .into_iter()
-        .filter(|group| group.is_leader() && quota_of(access, group).is_some())
-    {
+    for group in replicas.led().filter(|group| quota_of(access, group).is_some()) {
         usages.entry(namespace_of(&group)).or_default().total_bytes =
             group.reader().total_bytes().unwrap_or(0);
     }

@@ -24,7 +24,6 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use kontiki_client::admin::NodeStatus;
-use kontiki_client::rpc::EndpointExt as _;
 use kontiki_client::rpc::request::{GetMap, GetStatus};
 use kontiki_client::toolkit::backoff;
 use kontiki_types::{NodeInfo, PartitionMap};
@@ -141,15 +140,13 @@ async fn look(fetcher: &Fetcher, known: &PartitionMap, addr: &str) {
 }
 
 async fn fetch_map(fetcher: &Fetcher, addr: &str) {
-    if let Ok(node) = fetcher.network.member_at(addr)
-        && let Ok(map) = node.send(GetMap, REQUEST_TIMEOUT).await
-    {
+    if let Ok(map) = fetcher.network.ask(addr, GetMap, REQUEST_TIMEOUT).await {
         hear_unless_forked(fetcher, &map).await;
     }
 }
 
 async fn status_at(fetcher: &Fetcher, addr: &str) -> Option<NodeStatus> {
-    let status = fetcher.network.member_at(addr).ok()?.send(GetStatus, REQUEST_TIMEOUT).await;
+    let status = fetcher.network.ask(addr, GetStatus, REQUEST_TIMEOUT).await;
     status
         .inspect_err(|error| tracing::debug!(addr, %error, "no node of this cluster answers there"))
         .ok()

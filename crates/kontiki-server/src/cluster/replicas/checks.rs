@@ -79,14 +79,7 @@ async fn check_in_background(this: &ThisNode, period: Duration) {
         this.dormancy.pause(std::mem::replace(&mut pause, LOOK_EVERY)).await;
 
         failed_at.retain(|_, at| at.elapsed() < delay);
-        for partition in this
-            .replicas
-            .all()
-            .iter()
-            .filter(|group| group.is_leader())
-            .map(Group::partition)
-            .collect::<Vec<_>>()
-        {
+        for partition in this.replicas.led().map(|group| group.partition()).collect::<Vec<_>>() {
             let Some(group) =
                 this.replicas.get(partition).filter(|_| !failed_at.contains_key(&partition))
             else {
@@ -129,7 +122,7 @@ async fn remove_stopped(peers: &KnownPeers, replicas: &Replicas, dormancy: &Dorm
     let mut retries = 0;
     loop {
         let mut has_tried = false;
-        for group in replicas.all().into_iter().filter(Group::is_leader) {
+        for group in replicas.led() {
             let descriptor = group.descriptor();
             let state = group.reader().check_state();
             let stopped: Vec<_> = descriptor

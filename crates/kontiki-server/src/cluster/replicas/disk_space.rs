@@ -100,8 +100,7 @@ fn blamed(this: &ThisNode, partition: &Descriptor) -> Option<NodeId> {
         if node == this.node { Some(this.fitness.own()) } else { this.peers.condition(node) }
     };
     let is_full = |node: &NodeId| condition(*node).map(|condition| condition.is_full);
-    let voters =
-        || partition.replicas.iter().filter(|replica| replica.votes()).map(|replica| replica.node);
+    let voters = || partition.voters().map(|replica| replica.node);
     let with_room = voters().filter(|node| is_full(node) == Some(false)).count();
     voters().find(|node| is_full(node) == Some(true)).filter(|_| with_room * 2 <= voters().count())
 }

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use kontiki_raft::Group;
 use kontiki_storage::machine::Machine;
 use kontiki_types::{Descriptor, Fault, NodeId, PartitionId, ReplicaId};
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -28,26 +28,24 @@ const VOTERS_MIN: usize = 3;
 /// of a lost one.
 pub(crate) async fn open(this: &ThisNode, descriptor: Descriptor) -> Result<(), Fault> {
     let partition = descriptor.id;
+    let refused = |why: &str| {
+        Err(Fault::io(format!("opening the replica of {partition}"), std::io::Error::other(why)))
+    };
     let Some(groups) = this.replicas.groups().filter(|_| !this.stopping.is_cancelled()) else {
-        return Err(Fault::io(
-            format!("opening the replica of {partition}"),
-            std::io::Error::other("this node is stopping"),
-        ));
+        return refused("this node is stopping");
     };
 
     let map = this.map.current();
     let is_registered =
         map.node(this.node).is_some_and(|known| known.store == Some(this.own.identity().store));
     if !map.partitions.is_empty() && !is_registered {
-        let why = std::io::Error::other("the cluster has not registered this disk yet");
-        return Err(Fault::io(format!("opening the replica of {partition}"), why));
+        return refused("the cluster has not registered this disk yet");
     }
 
     if this.replicas.is_overlapped(&descriptor) {
-        let why = std::io::Error::other(
+        return refused(
             "another replica here holds its keys, and has not applied a split or a merge yet",
         );
-        return Err(Fault::io(format!("opening the replica of {partition}"), why));
     }
 
     let wanted = descriptor.replica_on(this.node).map(|replica| replica.id);
@@ -91,7 +89,7 @@ async fn was_deleted(this: &ThisNode, partition: PartitionId, replica: ReplicaId
 /// entry only if it does not arrive, because the first voter may be lost.
 pub(crate) fn wake(node: NodeId, access: &Access, stopping: &CancellationToken, group: &Group) {
     let descriptor = group.descriptor();
-    let is_first = first_voter(&descriptor) == Some(node);
+    let is_first = descriptor.voters().next().is_some_and(|first| first.node == node);
     let may_stand_in = group.status().last_next == 0 && descriptor.voters().count() >= VOTERS_MIN;
     if !is_first && !may_stand_in {
         return;
@@ -134,23 +132,15 @@ async fn start_group(group: &Group, descriptor: &Descriptor, is_given_up: bool) 
     }
     while Instant::now() < until {
         tokio::select! {
-            () = until_led(&mut leadership) => return,
+            // The wait also ends if the group stops.
+            () = leadership.wait_for(Option::is_some).map(drop) => return,
             () = sleep(NUDGE_EVERY) => nudge(group).await,
         }
     }
-}
-
-/// Waits until the group has a leader or stops.
-async fn until_led(leadership: &mut watch::Receiver<Option<NodeId>>) {
-    let _ = leadership.wait_for(Option::is_some).await;
 }
 
 async fn nudge(group: &Group) {
     if let Err(error) = group.elect().await {
         tracing::debug!(partition = %group.partition(), %error, "no election was started");
     }
-}
-
-fn first_voter(descriptor: &Descriptor) -> Option<NodeId> {
-    descriptor.voters().next().map(|replica| replica.node)
 }

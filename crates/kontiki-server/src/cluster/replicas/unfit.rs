@@ -123,7 +123,7 @@ async fn hand_over(this: &ThisNode) {
 /// Gives up each partition from which this node is cut off. Any connected voter is better, whatever
 /// the state of its disk.
 async fn resign(fitness: &Fitness, replicas: &Replicas) {
-    let led = replicas.all().into_iter().filter(|group| group.is_leader());
+    let led = replicas.led();
     let resignations = led.enumerate().map(|(turn, group)| async move {
         let successors = fitness.successors(replicas.node, &group.descriptor());
         if !successors.is_empty()

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use kontiki_types::access::{Caller, Need};
+use kontiki_types::access::Need;
 use kontiki_types::namespace::{DEFAULT_NAME, check_name};
 use kontiki_types::{
     Bytes, CallError, Denial, Descriptor, KeyRange, NamespaceId, PartitionMap, key,
@@ -120,11 +120,7 @@ impl Authorizer {
     pub(crate) fn map_for(&self, origin: &Origin, mut map: Arc<PartitionMap>) -> Arc<PartitionMap> {
         // Never mask the map for a node. A removed node has no permissions, but still merges other
         // nodes' maps into its own.
-        let is_node = origin.on_behalf.is_none()
-            && origin
-                .link
-                .as_ref()
-                .is_some_and(|link| matches!(link.proof.caller, Caller::Node { .. }));
+        let is_node = origin.on_behalf.is_none() && origin.is_from_node();
         if is_node || self.is_exempt(origin) || !self.access.tenants().is_used() {
             return map;
         }

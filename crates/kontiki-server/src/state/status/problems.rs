@@ -4,7 +4,7 @@ use kontiki_raft::Loops;
 use kontiki_types::limits::NODES_EVER_MAX;
 use kontiki_types::problem::{NodeProblems, Problem, Severity, code};
 use kontiki_types::replication::odd;
-use kontiki_types::{Descriptor, NamespaceId, NodeId, NodeState, PartitionId, PartitionMap};
+use kontiki_types::{NamespaceId, NodeId, NodeState, PartitionId, PartitionMap};
 
 use crate::state::Access;
 use crate::state::this_node::ThisNode;
@@ -60,12 +60,11 @@ fn stale_rules(this: &ThisNode) -> Option<Problem> {
 fn too_few_replicas(this: &ThisNode) -> Option<Problem> {
     this.replicas.get(PartitionId::SYSTEM).filter(|system| system.is_leader())?;
     let held = this.system.last_read().filter(|held| held.map.nodes.len() > 1)?;
-    let voters = |one: &Descriptor| one.replicas.iter().filter(|replica| replica.votes()).count();
     let short = held
         .map
         .partitions
         .iter()
-        .filter(|one| voters(one) < odd(held.replication.of_partition(one) as usize))
+        .filter(|one| one.voters().count() < odd(held.replication.of_partition(one) as usize))
         .count();
     let summary = format!(
         "fewer replicas than configured: {short} of {} partitions",

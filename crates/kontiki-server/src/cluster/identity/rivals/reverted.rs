@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use kontiki_client::admin::NodeStatus;
-use kontiki_client::rpc::EndpointExt as _;
 use kontiki_client::rpc::request::GetStatus;
 use kontiki_raft::Members as _;
 use kontiki_types::problem::{Problem, Severity, code};
@@ -52,15 +51,8 @@ impl Reverted {
             // leadership.
             if is_unseen || self.older.contains_key(&node.id) || !this.standing.is_ready() {
                 asked.push(async move {
-                    Some((
-                        node,
-                        this.network
-                            .member_at(&node.addr)
-                            .ok()?
-                            .send(GetStatus, REQUEST_TIMEOUT)
-                            .await
-                            .ok()?,
-                    ))
+                    let status = this.network.ask(&node.addr, GetStatus, REQUEST_TIMEOUT).await;
+                    Some((node, status.ok()?))
                 });
             }
         }
@@ -109,7 +101,7 @@ impl Reverted {
 
     fn report(&self, problems: &Problems, replicas: &Replicas) {
         let older = self.older.keys().copied().map(older_copy);
-        let led = replicas.all().into_iter().filter(|group| group.is_leader());
+        let led = replicas.led();
         let forgetful: BTreeMap<_, _> = led
             .flat_map(|group| {
                 // The leader remembers a follower for its whole term, even after the follower was

@@ -56,14 +56,7 @@ pub(super) async fn run(this: &ThisNode) {
         });
 
         has_work = false;
-        for partition in this
-            .replicas
-            .all()
-            .iter()
-            .filter(|group| group.is_leader())
-            .map(Group::partition)
-            .collect::<Vec<_>>()
-        {
+        for partition in this.replicas.led().map(|group| group.partition()).collect::<Vec<_>>() {
             let (failures, retry_at) =
                 failed.get(&partition).copied().unwrap_or((0, Instant::now()));
             let Some(group) = this.replicas.get(partition).filter(|_| retry_at <= Instant::now())
@@ -106,7 +99,7 @@ pub(super) async fn run(this: &ThisNode) {
 /// Returns whether a restarted replica may have to start a round. In a rolling restart, it finds a
 /// leader at work.
 fn needs_round(group: &Group) -> bool {
-    let voters = group.descriptor().replicas.iter().filter(|replica| replica.votes()).count();
+    let voters = group.descriptor().voters().count();
     voters > 1 && !group.has_found_established_leader() && !is_urgent(&group.reader().check_state())
 }
 

@@ -213,7 +213,7 @@ impl Comparison<'_> {
         from: Bytes,
         until: Instant,
     ) -> Result<(CheckedSpan, bool), CallError> {
-        let voters = self.descriptor.replicas.iter().filter(|replica| replica.votes()).count();
+        let voters = self.descriptor.voters().count();
         let mut span = CheckedSpan::default();
         span.partition = self.descriptor.id;
         span.replicas = self.replicas.len() as u32;
