@@ -18,7 +18,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::metadata::MetadataMap;
 
-use self::reauthorized::Reauthorized;
+use self::reauthorized::reauthorized;
 use super::explain::{self, Explain};
 use super::routes::{Answer, Routes, refuse};
 use super::table::{self, PACKAGE};
@@ -178,10 +178,8 @@ impl Gate {
         // The frequent calls are spared this cost, because `local` authorizes each of them when it
         // runs.
         if !matches!(method, "Kv/Get" | "Kv/Put" | "Kv/Write" | "Kv/Stream" | "Pinned/Call") {
-            let origin = Some(origin.clone());
-            request = request.map(|body| {
-                Body::new(Reauthorized { body, this: this.clone(), origin, method, need })
-            });
+            request = request
+                .map(|body| reauthorized(body, this.clone(), origin.clone(), (method, need)));
         }
 
         if origin.is_counted || origin.on_behalf.is_some() {

@@ -17,14 +17,12 @@
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures::FutureExt;
+use futures::{FutureExt, stream};
 use http::{HeaderMap, Request, Response};
-use http_body::{Body as HttpBody, Frame};
-use http_body_util::BodyExt as _;
+use http_body::Body as _;
+use http_body_util::{BodyExt as _, StreamBody};
 use kontiki_proto::{CALLER_METADATA, NODE_METADATA, error};
 use kontiki_types::{CallError, NodeId, Reject, Retry};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
@@ -102,7 +100,9 @@ async fn pass_on(
 /// Reads a response body in its own task. The response is aborted if too many callers have stopped
 /// reading.
 fn relayed(mut body: Body, paused: Arc<PausedStreams>) -> Body {
-    let (sender, frames) = mpsc::channel(1);
+    // `None` marks the end of the response. If the channel closes without that marker, the response
+    // was aborted because too many callers had stopped reading.
+    let (sender, mut frames) = mpsc::channel(1);
     let reading = tokio::spawn(async move {
         loop {
             let evicted = async {
@@ -122,34 +122,17 @@ fn relayed(mut body: Body, paused: Arc<PausedStreams>) -> Body {
             }
         }
     });
-    Body::new(Relayed { frames, _reading: AbortOnDropHandle::new(reading) })
-}
+    let reading = AbortOnDropHandle::new(reading);
 
-/// Another node's response on its way to the caller.
-struct Relayed {
-    /// `None` marks the end of the response. If the channel closes without that marker, the
-    /// response was aborted because too many callers had stopped reading.
-    frames: mpsc::Receiver<Option<Result<Frame<Bytes>, Status>>>,
-    _reading: AbortOnDropHandle<()>,
-}
-
-impl HttpBody for Relayed {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        // A body error resets the HTTP/2 stream. Sending a gRPC status would claim that the call
-        // had no effect, which is not known here.
-        let evicted = || {
-            Some(Err(Status::unavailable(
-                "too many callers of forwarded calls have stopped reading",
-            )))
-        };
-        self.frames.poll_recv(cx).map(|frame| frame.unwrap_or_else(evicted))
-    }
+    // A body error resets the HTTP/2 stream. Sending a gRPC status would claim that the call had no
+    // effect, which is not known here.
+    let evicted = || {
+        Some(Err(Status::unavailable("too many callers of forwarded calls have stopped reading")))
+    };
+    Body::new(StreamBody::new(stream::poll_fn(move |cx| {
+        let _reading = &reading;
+        frames.poll_recv(cx).map(|frame| frame.unwrap_or_else(evicted))
+    })))
 }
 
 /// Wraps a response so that it holds a permit until it ends.

@@ -6,10 +6,11 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Poll, Waker};
 
-use bytes::{Buf as _, Bytes};
-use http_body::{Body as HttpBody, Frame};
+use bytes::Buf as _;
+use http_body::Body as _;
+use http_body_util::StreamBody;
 use kontiki_types::CallError;
 use kontiki_types::limits::MESSAGE_BYTES_MAX;
 use tonic::Status;
@@ -27,16 +28,25 @@ impl Upload {
     /// reader must call [`Upload::charge_stream`].
     pub(crate) fn count_stream(
         self: &Arc<Self>,
-        body: Body,
+        mut body: Body,
         is_grpc: bool,
         status: fn(CallError) -> Status,
     ) -> Body {
-        Body::new(Streamed {
-            body,
-            upload: self.clone(),
-            framing: is_grpc.then(Framing::default),
-            status,
-        })
+        let upload = self.clone();
+        let mut framing = is_grpc.then(Framing::default);
+        Body::new(StreamBody::new(futures::stream::poll_fn(move |cx| {
+            let polled = Pin::new(&mut body).poll_frame(cx);
+            let bytes = match (&polled, &mut framing) {
+                (Poll::Ready(Some(Ok(frame))), Some(framing)) => {
+                    frame.data_ref().map_or(0, |data| framing.advance(data))
+                }
+                _ => 0,
+            };
+            match upload.charge_stream(bytes).and_then(|()| upload.wait(cx.waker())) {
+                Ok(()) => polled,
+                Err(full) => Poll::Ready(Some(Err(status(full)))),
+            }
+        })))
     }
 
     /// Records that more of a message of size `bytes` has arrived, and reserves memory for it.
@@ -85,36 +95,6 @@ impl Framing {
             largest = largest.max(self.length);
         }
         largest
-    }
-}
-
-struct Streamed {
-    body: Body,
-    upload: Arc<Upload>,
-    framing: Option<Framing>,
-    status: fn(CallError) -> Status,
-}
-
-impl HttpBody for Streamed {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let this = &mut *self;
-        let polled = Pin::new(&mut this.body).poll_frame(cx);
-        let bytes = match (&polled, &mut this.framing) {
-            (Poll::Ready(Some(Ok(frame))), Some(framing)) => {
-                frame.data_ref().map_or(0, |data| framing.advance(data))
-            }
-            _ => 0,
-        };
-        match this.upload.charge_stream(bytes).and_then(|()| this.upload.wait(cx.waker())) {
-            Ok(()) => polled,
-            Err(full) => Poll::Ready(Some(Err((this.status)(full)))),
-        }
     }
 }
 
