@@ -14,7 +14,7 @@
 //! entries, and nothing may wait behind snapshots. Keep-alive pings detect a peer that has vanished
 //! silently.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
@@ -97,7 +97,7 @@ pub(crate) struct Peers {
     pub paused_relays: Arc<PausedStreams>,
     /// Receives the peer's id whenever a connection closes.
     ended: Sender<NodeId>,
-    disrupted: Disrupted,
+    pub disrupted: Disrupted,
     /// The bytes of Raft traffic, on connections in both directions.
     pub traffic: Arc<Traffic>,
     distance: Distance,
@@ -270,11 +270,6 @@ impl Peers {
         let answered = answer(to, within, call).await;
         self.distance.note(to, answered.is_ok().then(|| sent_at.elapsed()));
         answered
-    }
-
-    /// Returns the peers to which a connection has ended or failed since the last call.
-    pub(crate) fn take_disrupted(&self) -> BTreeSet<NodeId> {
-        self.disrupted.take()
     }
 
     /// Tests whether a new connection to a node works, and carries large packets. Each step may

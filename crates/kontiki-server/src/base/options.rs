@@ -42,7 +42,10 @@ const DEAD_AFTER_MIN: Duration = Duration::from_secs(1);
 pub struct NodeOptions {
     pub data_dir: PathBuf,
     pub node_id: NodeId,
-    pub(crate) naming: Naming,
+    /// Whether the node was given no id.
+    pub(crate) finds_itself: bool,
+    /// Whether the members were given without ids.
+    pub(crate) is_list_plain: bool,
     /// Empty to adopt the name of the directory or of the cluster.
     pub cluster_name: String,
     /// Empty for no port.
@@ -90,15 +93,6 @@ pub struct NodeOptions {
     pub(crate) etcd_snapshots: Option<WriteSnapshot>,
     pub(crate) version: Option<&'static str>,
     pub(crate) dial: Option<fn() -> Arc<dyn Dial>>,
-}
-
-/// How a node is told which member it is.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Naming {
-    /// Whether the node was given no id.
-    pub(crate) finds_itself: bool,
-    /// Whether the members were given without ids.
-    pub(crate) is_list_plain: bool,
 }
 
 /// Limits on a node's concurrent requests. A request beyond them is rejected immediately with
@@ -180,7 +174,8 @@ impl Default for NodeOptions {
         Self {
             data_dir: PathBuf::new(),
             node_id: NodeId(1),
-            naming: Naming { finds_itself: true, is_list_plain: false },
+            finds_itself: true,
+            is_list_plain: false,
             cluster_name: String::new(),
             listen: String::new(),
             advertise: None,
@@ -494,7 +489,8 @@ impl NodeOptions {
     }
 }
 
-fn config(message: impl Into<String>) -> Error {
+/// Builds an error about the options.
+pub(crate) fn config(message: impl Into<String>) -> Error {
     Error::new(ErrorKind::Config, message)
 }
 

@@ -4,12 +4,12 @@
 //! Credentials close a node whatever its rules say. The file CLOSED records that, so that a start
 //! which lacks them by mistake does not open the node again. Only an insecure start removes it.
 
+use kontiki_types::Error;
 use kontiki_types::access::{Mode, Policy, Rules};
-use kontiki_types::{Error, ErrorKind};
 
 use crate::base::env::DataDir;
 use crate::base::layout::{ACCESS_FILE, CLOSED_FILE};
-use crate::base::options::NodeOptions;
+use crate::base::options::{NodeOptions, config};
 use crate::base::small_file::{self, exists, file_error, remove, write_encoded};
 
 /// Returns the rules to start with. A node with credentials and a new directory requires
@@ -20,7 +20,6 @@ pub(crate) fn open(
     options: &NodeOptions,
 ) -> Result<Policy, Error> {
     let has_credentials = options.security.has_credentials();
-    let refused = |message: String| Err(Error::new(ErrorKind::Config, message));
     if is_new {
         let policy = Policy::new(Rules::empty(
             Rules::ASSUMED,
@@ -30,23 +29,23 @@ pub(crate) fn open(
     }
     let policy = read(dir)?;
     if policy.rules().head.mode == Mode::Closed && !has_credentials {
-        return refused(format!(
+        return Err(config(format!(
             "data directory {} belongs to a closed cluster, and this node has neither a secret nor \
              a certificate; give it --secret-file, or --tls-cert, --tls-key and --tls-ca",
             dir.path().display()
-        ));
+        )));
     }
 
     if options.security.is_always_closed() {
         note_closed(dir, &policy)?;
     } else if exists(dir, CLOSED_FILE)? {
         if !options.security.insecure {
-            return refused(format!(
+            return Err(config(format!(
                 "data directory {} was closed by a secret or a certificate, and this node has \
                  neither; give it one again, or open it to every caller with \
                  `NodeBuilder::insecure`",
                 dir.path().display()
-            ));
+            )));
         }
         remove(dir, CLOSED_FILE).map_err(|error| file_error(dir, CLOSED_FILE, "written", error))?;
     }

@@ -213,7 +213,7 @@ impl Local {
                 self.revoked_now().map_ok(Response::GetRevokedKeys).boxed()
             }
             Request::GetRefusals(_) => self.at_once("Access/Refusals", Need::Admin, || {
-                Response::GetRefusals(this.access.refusals())
+                Response::GetRefusals(this.access.refusals.lock().report())
             }),
             Request::ReadAudit(ReadAudit { after, follow }) => {
                 self.audit_rows(after, follow).map_ok(Response::ReadAudit).boxed()

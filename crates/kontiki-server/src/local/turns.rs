@@ -32,7 +32,7 @@ impl Local {
         timeout: Duration,
     ) -> Answer<InTurn> {
         let keys = turn_keys(&read);
-        let turns = self.this.transactions.turns();
+        let turns = &self.this.transactions.turns;
         turns.note_read(&turn);
         let is_busy = |at: &u32| turn.contended.contains(at) || turns.is_busy(&keys[*at as usize]);
         let busy: Vec<_> = (0..keys.len() as u32).filter(is_busy).take(TURNS_MAX).collect();
@@ -60,7 +60,7 @@ impl Local {
         let read = Read::Get { keys };
         self.authorize_read("read", route, &read)?;
         for key in turn_keys(&read).iter().take(TURNS_MAX) {
-            self.this.transactions.turns().give_up(key, turn.transaction, turn.run);
+            self.this.transactions.turns.give_up(key, turn.transaction, turn.run);
         }
         Ok(())
     }
@@ -105,7 +105,7 @@ impl Local {
 
         turn.age = turn.age.saturating_add(since.elapsed());
         let first_turn = self.this.network.allow(FIRST_TURN, FIRST_TURN_ROUND_TRIPS);
-        let turns = self.this.transactions.turns();
+        let turns = &self.this.transactions.turns;
         let held = turns.take_all(keys, busy, &turn, first_turn, left()).await?;
 
         let served = if self.leads(route) {

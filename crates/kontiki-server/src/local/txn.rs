@@ -114,7 +114,7 @@ impl Local {
             let _admitted = self.this.admission.write(bytes)?;
             let _in_flight = self.this.meters.write(route.partition, &txn.write, bytes);
             // A write without conditions is no transaction's commit.
-            let turns = self.this.transactions.turns();
+            let turns = &self.this.transactions.turns;
             let Write { conditions, ops, .. } = &txn.write;
             let ending = if conditions.is_empty() {
                 Ending::default()
@@ -339,7 +339,7 @@ impl Local {
             Box::pin(self.check_reached(&group, commit.vote.version, group.version_max())).await?;
         }
 
-        let turns = self.this.transactions.turns();
+        let turns = &self.this.transactions.turns;
         let ending = step
             .part()
             .map(|part| turns.ending_with(part.conditions(), part.ops()))

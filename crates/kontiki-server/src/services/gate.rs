@@ -147,7 +147,9 @@ impl Gate {
         if let Some(link) =
             link.filter(|link| link.proof.caller == Caller::Anonymous && this.access.has_tls())
         {
-            link.keyless.get_or_init(|| this.access.note_keyless(&link.host, this.wall_ms()));
+            link.keyless.get_or_init(|| {
+                this.access.refusals.lock().note_keyless(&link.host, this.wall_ms())
+            });
         }
         origin.is_counted = match this.authorizer.authorize_counting(&origin, method, need) {
             Ok(is_counted) => is_counted,

@@ -128,10 +128,9 @@ impl Services {
     pub(crate) async fn serve(self, incoming: Incoming, stopped: CancellationToken) {
         let http2 = self.http2.server(CLIENT_KEEP_ALIVE).http2_only();
         let tasks = TaskTracker::new();
-        let mut connections = incoming.into_stream().boxed();
-        while let Some(Some(Ok(connection))) = stopped.run_until_cancelled(connections.next()).await
-        {
-            let link = connection.link();
+        let mut connections = incoming.connections;
+        while let Some(Some(connection)) = stopped.run_until_cancelled(connections.next()).await {
+            let link = connection.link.clone();
             tasks.spawn(serve_connection(
                 http2.clone(),
                 connection,

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use crate::base::env::Env;
 use crate::base::env::threads::OwnRuntime;
 use crate::base::memory::Memory;
-use crate::base::options::NodeOptions;
+use crate::base::options::{NodeOptions, config};
 use crate::cluster::peers::failure_detector;
 use crate::cluster::replicas::replica;
 use crate::cluster::system::audit;
@@ -283,8 +283,7 @@ async fn wake_replicas(this: &ThisNode, options: &NodeOptions) -> Result<bool, E
     }
 
     if !options.listens() && has_peers {
-        return Err(Error::new(
-            ErrorKind::Config,
+        return Err(config(
             "the node has no network, but its cluster has other members; give it one with \
              `Node::builder` and `listen`",
         ));
@@ -372,7 +371,7 @@ impl Assembled {
 
         if options.listens() {
             let services = grpc::Services::new(this.clone(), client.clone(), links.peers.clone())?;
-            let acceptor = this.access.guard().map(|guard| {
+            let acceptor = this.access.guard.as_ref().map(|guard| {
                 Acceptor::new(guard.clone(), this.wall_ms.clone(), sockets.tls_only.grpc)
             });
             let incoming = Incoming::new(sockets.grpc, acceptor, places, this.aborting.clone());

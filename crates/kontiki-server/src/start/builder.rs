@@ -11,11 +11,11 @@ use kontiki_raft::{HistoryOptions, LogRetention, RaftOptions, SnapshotOptions};
 use kontiki_storage::engine::RocksOptions;
 use kontiki_storage::log::LogOptions;
 use kontiki_tls::{Certificates, Secret};
-use kontiki_types::{Bytes, Error, ErrorKind, Level, NodeId};
+use kontiki_types::{Bytes, Error, Level, NodeId};
 
 use crate::base::env::threads::Threads;
 use crate::base::etcd::EtcdOptions;
-use crate::base::options::{AdmissionOptions, NodeOptions};
+use crate::base::options::{AdmissionOptions, NodeOptions, config};
 use crate::start::node::Node;
 
 impl Node {
@@ -55,7 +55,7 @@ impl NodeBuilder {
     /// [`NodeBuilder::members`] by its address.
     pub fn node_id(mut self, id: impl Into<NodeId>) -> Self {
         self.options.node_id = id.into();
-        self.options.naming.finds_itself = false;
+        self.options.finds_itself = false;
         self
     }
 
@@ -139,7 +139,7 @@ impl NodeBuilder {
     ) -> Self {
         self.options.members =
             members.into_iter().map(|(id, addr)| (id.into(), addr.into())).collect();
-        self.options.naming.is_list_plain = false;
+        self.options.is_list_plain = false;
         self.options.expects_others = true;
         self
     }
@@ -148,7 +148,7 @@ impl NodeBuilder {
     /// [`NodeBuilder::node_id`].
     pub fn member_addresses(self, addrs: impl IntoIterator<Item = impl Into<String>>) -> Self {
         let mut builder = self.members((1..).map(NodeId).zip(addrs));
-        builder.options.naming.is_list_plain = true;
+        builder.options.is_list_plain = true;
         builder
     }
 
@@ -466,14 +466,10 @@ impl NodeBuilder {
 
     fn finish(self) -> Result<NodeOptions, Error> {
         if self.is_listen_empty {
-            return Err(Error::new(
-                ErrorKind::Config,
-                "listen is empty; give host:port, such as 127.0.0.1:7601",
-            ));
+            return Err(config("listen is empty; give host:port, such as 127.0.0.1:7601"));
         }
         if self.is_name_empty {
-            return Err(Error::new(
-                ErrorKind::Config,
+            return Err(config(
                 "cluster_name is empty; give a name, or leave the call out to accept any cluster",
             ));
         }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{StreamExt as _, stream};
 use kontiki_client::Client;
 use kontiki_etcd::{Front, Settings, Tuning};
 use kontiki_tls::{Guard, NodeCredentials, Tls};
@@ -229,10 +229,9 @@ pub(super) fn start(
         let is_tls_only = served.scheme == Scheme::Https;
         let acceptor =
             guard.clone().map(|guard| Acceptor::new(guard, this.wall_ms.clone(), is_tls_only));
-        let connections = Incoming::new(listener, acceptor, share, this.aborting.clone());
-        this.problems.monitor_port(connections.limit.clone());
-        incoming
-            .push(connections.into_stream().map_ok(move |connection| (connection, served)).boxed());
+        let accepted = Incoming::new(listener, acceptor, share, this.aborting.clone());
+        this.problems.monitor_port(accepted.limit.clone());
+        incoming.push(accepted.connections.map(move |connection| (connection, served)).boxed());
     }
 
     let this = this.clone();
@@ -252,7 +251,7 @@ pub(super) fn start(
         );
 
         let mut incoming = std::pin::pin!(incoming.take_until(this.stopping.cancelled()));
-        while let Some(Ok((connection, served))) = incoming.next().await {
+        while let Some((connection, served)) = incoming.next().await {
             let caller = Arc::new(EtcdCaller::new(
                 this.clone(),
                 connection.connect_info(),

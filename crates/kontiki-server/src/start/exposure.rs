@@ -5,10 +5,10 @@
 
 use std::net::SocketAddr;
 
-use kontiki_types::{Error, ErrorKind};
+use kontiki_types::Error;
 
 use crate::base::env::Env;
-use crate::base::options::NodeOptions;
+use crate::base::options::{NodeOptions, config};
 use crate::cluster::access::exposure::Exposure;
 use crate::start::sockets::Sockets;
 
@@ -63,10 +63,6 @@ pub(super) fn check(
 
 fn is_loopback(bound: &str) -> bool {
     bound.parse::<SocketAddr>().is_ok_and(|addr| addr.ip().to_canonical().is_loopback())
-}
-
-fn config(message: String) -> Error {
-    Error::new(ErrorKind::Config, message)
 }
 
 #[cfg(test)]

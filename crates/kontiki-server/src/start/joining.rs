@@ -31,7 +31,7 @@ use kontiki_types::{
 use tokio::time::{Instant, sleep};
 
 use crate::base::env::{DataDir, Env};
-use crate::base::options::NodeOptions;
+use crate::base::options::{NodeOptions, config};
 use crate::base::remote::remote;
 use crate::cluster::identity::belonging::{
     self, Answer, Applicant, Decision, Holding, Unopened, ask_all, decide,
@@ -299,7 +299,7 @@ impl Newcomer<'_> {
                      the same members, or start this node with `join`; otherwise empty its data \
                      directory"
                 );
-                return Err(Error::new(ErrorKind::Config, message));
+                return Err(config(message));
             }
 
             sleep(RETRY_AFTER).await;
@@ -526,10 +526,7 @@ impl<'a> Requests<'a> {
                     untrusted += 1;
                     self.last = denied.message;
                     if untrusted == self.addrs.len() {
-                        return Err(Error::new(
-                            ErrorKind::Config,
-                            format!("this node cannot join: {}", self.last),
-                        ));
+                        return Err(config(format!("this node cannot join: {}", self.last)));
                     }
                 }
                 // An address that a readmitted node remembers may belong to another cluster by now.

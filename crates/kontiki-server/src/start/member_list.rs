@@ -12,10 +12,10 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use futures::future::join_all;
-use kontiki_types::{Error, ErrorKind, NodeId, address};
+use kontiki_types::{Error, NodeId, address};
 
 use crate::base::env::Listener;
-use crate::base::options::NodeOptions;
+use crate::base::options::{NodeOptions, config};
 use crate::directory::identity::Identity;
 use crate::start::own_port::{Prober, Sharing, answer_probes, is_name};
 
@@ -40,9 +40,8 @@ impl MemberList {
     /// Checks the options. If the node has to find itself in their list of members, returns that
     /// list, and `options.node_id` is provisional until [`MemberList::resolve`].
     pub(super) fn of(options: &mut NodeOptions) -> Result<Option<Self>, Error> {
-        let config = |message: String| Error::new(ErrorKind::Config, message);
-        let has_id = !options.naming.finds_itself;
-        let is_plain = options.naming.is_list_plain;
+        let has_id = !options.finds_itself;
+        let is_plain = options.is_list_plain;
         if options.members.is_empty() || !options.listens() || (has_id && !is_plain) {
             return options.check().map(|()| None);
         }

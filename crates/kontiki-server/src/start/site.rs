@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use kontiki_client::Dial;
 use kontiki_types::access::Policy;
-use kontiki_types::{ClusterLevel, Error, ErrorKind, Lineage, NodeId, StoreId};
+use kontiki_types::{ClusterLevel, Error, Lineage, NodeId, StoreId};
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::base::env::{DataDir, Env};
 use crate::base::memory::Memory;
-use crate::base::options::{NodeOptions, TlsOnly};
+use crate::base::options::{NodeOptions, TlsOnly, config};
 use crate::base::volume;
 use crate::cluster::access::exposure::Exposure;
 use crate::cluster::identity::rivals;
@@ -318,8 +318,7 @@ async fn open_dir(env: &Env, options: &NodeOptions, finds_itself: bool) -> Resul
 
         let has_list = finds_itself || !options.members.is_empty() || !options.join.is_empty();
         if options.expects_others && !has_list && known.is_none() && readmitted.is_none() {
-            return Err(Error::new(
-                ErrorKind::Config,
+            return Err(config(
                 "join or members is empty, so this new node would create a cluster of its own; \
                  give an address, or leave the call out if that is meant",
             ));

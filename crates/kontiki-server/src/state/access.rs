@@ -11,8 +11,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use kontiki_tls::{Guard, Own};
-use kontiki_types::Denied;
-use kontiki_types::access::{Mode, Policy, Refusals, Rules};
+use kontiki_types::access::{Mode, Policy, Rules};
 use parking_lot::Mutex;
 use tokio::sync::{MutexGuard, Notify, watch};
 use tokio::time::{Instant, timeout};
@@ -28,11 +27,11 @@ const FETCH_RETRY_AFTER: Duration = Duration::from_millis(200);
 /// The node's TLS layer and its copy of the access rules.
 pub(crate) struct Access {
     /// `None` if the node does not use TLS.
-    guard: Option<Arc<dyn Guard>>,
+    pub guard: Option<Arc<dyn Guard>>,
     /// The value of `SecurityOptions::rules_max_age`.
-    rules_max_age: Option<Duration>,
+    pub rules_max_age: Option<Duration>,
     /// Whether the node has credentials and was not started as insecure.
-    is_always_closed: bool,
+    pub is_always_closed: bool,
     /// The version of the rules that the node enforces.
     adopted: watch::Sender<u64>,
     /// The version of the rules that is stored in the data directory.
@@ -41,7 +40,7 @@ pub(crate) struct Access {
     behind: Notify,
     /// Held by the leader of the system partition while it changes the rules.
     changing: tokio::sync::Mutex<()>,
-    refusals: Mutex<RefusalLog>,
+    pub refusals: Mutex<RefusalLog>,
     /// Enforces the quotas of the namespaces in the rules.
     tenants: Arc<Tenants>,
     policy: ArcSwap<Policy>,
@@ -85,21 +84,8 @@ impl Access {
         }
     }
 
-    /// Returns the node's TLS layer, if it uses TLS.
-    pub(crate) fn guard(&self) -> Option<&Arc<dyn Guard>> {
-        self.guard.as_ref()
-    }
-
     pub(crate) fn has_tls(&self) -> bool {
         self.guard.is_some()
-    }
-
-    pub(crate) fn rules_max_age(&self) -> Option<Duration> {
-        self.rules_max_age
-    }
-
-    pub(crate) fn is_always_closed(&self) -> bool {
-        self.is_always_closed
     }
 
     pub(crate) fn tenants(&self) -> &Arc<Tenants> {
@@ -229,27 +215,6 @@ impl Access {
     /// Like [`Access::begin_change`], but returns `None` instead of waiting.
     pub(crate) fn try_begin_change(&self) -> Option<MutexGuard<'_, ()>> {
         self.changing.try_lock().ok()
-    }
-
-    /// Counts a refusal, and returns whether it should be logged.
-    pub(crate) fn note_refusal(
-        &self,
-        user: &str,
-        host: &str,
-        method: &'static str,
-        denied: &Denied,
-        now_ms: u64,
-    ) -> bool {
-        self.refusals.lock().note(user, host, method, denied, now_ms)
-    }
-
-    /// Counts a connection without credentials, for as long as the result is held.
-    pub(crate) fn note_keyless(&self, host: &str, now_ms: u64) -> Arc<()> {
-        self.refusals.lock().note_keyless(host, now_ms)
-    }
-
-    pub(crate) fn refusals(&self) -> Refusals {
-        self.refusals.lock().report()
     }
 
     /// Records that the rules were current at time `at`.

@@ -60,7 +60,7 @@ impl Facts for Authorizer {
     }
 
     fn trusts(&self, authority: AuthorityId) -> bool {
-        self.access.guard().is_some_and(|guard| guard.trusts(authority))
+        self.access.guard.as_ref().is_some_and(|guard| guard.trusts(authority))
     }
 }
 
@@ -70,6 +70,13 @@ struct Forbidden<'p> {
     denied: Denied,
     /// Whether a forwarding node was refused, rather than the original caller.
     by_forwarder: bool,
+}
+
+impl<'p> Forbidden<'p> {
+    /// A call whose original caller is refused.
+    fn new(user: &'p str, denied: Denied) -> Self {
+        Self { user, denied, by_forwarder: false }
+    }
 }
 
 /// Which callers in a chain are checked.
@@ -185,7 +192,7 @@ impl Authorizer {
                 let user = before.name();
                 let denied = Denial::PermissionDenied
                     .because(format!("{user} may not call on behalf of others: only root may"));
-                return Err(Forbidden { user, denied, by_forwarder: false });
+                return Err(Forbidden::new(user, denied));
             }
             subject = self.identify(policy, caller);
         }
@@ -267,7 +274,7 @@ impl Authorizer {
             }
         }
 
-        let is_due = self.access.note_refusal(user, host, method, denied, self.now_ms());
+        let is_due = self.access.refusals.lock().note(user, host, method, denied, self.now_ms());
         if is_due {
             let verb = if is_enforced { "is" } else { "would be" };
             tracing::warn!(
@@ -291,12 +298,7 @@ impl Authorizer {
         } else {
             ANONYMOUS
         };
-        self.count(
-            origin,
-            "etcdserverpb.Auth/Authenticate",
-            &Forbidden { user, denied, by_forwarder: false },
-            true,
-        );
+        self.count(origin, "etcdserverpb.Auth/Authenticate", &Forbidden::new(user, denied), true);
     }
 
     /// Counts and logs a request on a connection that lacks the client certificate that the etcd
@@ -304,12 +306,7 @@ impl Authorizer {
     #[cfg(feature = "etcd")]
     pub(crate) fn count_uncertified(&self, origin: &Origin, why: &str) {
         let denied = Denial::Unauthenticated.because(why);
-        self.count(
-            origin,
-            "etcd",
-            &Forbidden { user: ANONYMOUS, denied, by_forwarder: false },
-            true,
-        );
+        self.count(origin, "etcd", &Forbidden::new(ANONYMOUS, denied), true);
     }
 
     /// Returns whether the call would be allowed, without counting anything.
@@ -354,12 +351,7 @@ impl Authorizer {
         self.access.policy().check_sender(&link.proof.caller, node, store, self).inspect_err(
             |denied| {
                 let user = &self.caller_name(origin);
-                self.count(
-                    origin,
-                    "Peer",
-                    &Forbidden { user, denied: denied.clone(), by_forwarder: false },
-                    true,
-                );
+                self.count(origin, "Peer", &Forbidden::new(user, denied.clone()), true);
             },
         )
     }
@@ -394,7 +386,7 @@ impl Authorizer {
     }
 
     pub(crate) fn check_rules_age(&self) -> Result<(), CallError> {
-        let Some(most) = self.access.rules_max_age() else { return Ok(()) };
+        let Some(most) = self.access.rules_max_age else { return Ok(()) };
         let is_young = |age: Option<Duration>| age.is_some_and(|age| age <= most);
         if is_young(self.access.confirmed_ago()) || is_young(self.system.rules_age()) {
             return Ok(());
@@ -424,13 +416,8 @@ fn check<'p>(
     subject: Result<Subject<'p>, Denied>,
     need: Need<'_>,
 ) -> Result<Subject<'p>, Forbidden<'p>> {
-    let subject =
-        subject.map_err(|denied| Forbidden { user: ANONYMOUS, denied, by_forwarder: false })?;
-    subject.check(need).map(|()| subject).map_err(|denied| Forbidden {
-        user: subject.name(),
-        denied,
-        by_forwarder: false,
-    })
+    let subject = subject.map_err(|denied| Forbidden::new(ANONYMOUS, denied))?;
+    subject.check(need).map(|()| subject).map_err(|denied| Forbidden::new(subject.name(), denied))
 }
 
 /// If the peer's certificate has a defect, reports that as the reason, because it is more

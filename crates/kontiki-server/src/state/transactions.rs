@@ -18,8 +18,10 @@ pub(crate) type FirstSeen = BTreeMap<(PartitionId, TxnId), Instant>;
 /// The node's in-memory transaction state.
 #[derive(Default)]
 pub(crate) struct Transactions {
-    turns: TurnTable,
-    queue: CommitQueue,
+    /// The turns on the busy keys that this node leads.
+    pub turns: TurnTable,
+    /// The order of the commits that compete for the same keys.
+    pub queue: CommitQueue,
     resolved: Mutex<BTreeSet<TxnId>>,
     preparing: Mutex<Vec<TxnId>>,
     first_seen: Mutex<Arc<FirstSeen>>,
@@ -38,16 +40,6 @@ impl Drop for Preparing<'_> {
 }
 
 impl Transactions {
-    /// The turns on the busy keys that this node leads.
-    pub(crate) fn turns(&self) -> &TurnTable {
-        &self.turns
-    }
-
-    /// The order of the commits that compete for the same keys.
-    pub(crate) fn queue(&self) -> &CommitQueue {
-        &self.queue
-    }
-
     /// Records that a coordinator is waiting for the votes on a large transaction. Its locks may be
     /// old, but are not abandoned.
     pub(crate) fn begin_preparing(&self, txn: TxnId) -> Preparing<'_> {
@@ -76,10 +68,5 @@ impl Transactions {
 
     pub(crate) fn set_first_seen(&self, seen: FirstSeen) {
         *self.first_seen.lock() = Arc::new(seen);
-    }
-
-    /// Forgets the busy keys that are no longer used.
-    pub(crate) fn sweep(&self) {
-        self.turns.sweep();
     }
 }

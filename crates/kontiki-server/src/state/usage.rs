@@ -57,10 +57,14 @@ pub(crate) struct Estimate {
 #[derive(Default)]
 pub(crate) struct UsageBook {
     sizes: Mutex<Sizes>,
-    allowance: Allowance,
-    counting: Rounds,
-    recounting: Rounds,
-    heard_counts: Reports,
+    /// Limits the thorough measurements of namespaces.
+    pub allowance: Allowance,
+    /// The rounds in which the wanted namespaces are counted.
+    pub counting: Rounds,
+    /// The rounds in which the total sizes of pinned namespaces are counted again.
+    pub recounting: Rounds,
+    /// The other nodes' exact sizes of the namespaces that may have reached their byte quota.
+    pub heard_counts: Reports,
     /// When the last measurement of the namespaces at their byte quota began, and when the next may
     /// begin. Locked during a measurement.
     remeasured: tokio::sync::Mutex<Option<(Instant, Instant)>>,
@@ -79,26 +83,6 @@ struct Sizes {
 }
 
 impl UsageBook {
-    /// Limits the thorough measurements of namespaces.
-    pub(crate) fn allowance(&self) -> &Allowance {
-        &self.allowance
-    }
-
-    /// The rounds in which the wanted namespaces are counted.
-    pub(crate) fn counting(&self) -> &Rounds {
-        &self.counting
-    }
-
-    /// The rounds in which the total sizes of pinned namespaces are counted again.
-    pub(crate) fn recounting(&self) -> &Rounds {
-        &self.recounting
-    }
-
-    /// The other nodes' exact sizes of the namespaces that may have reached their byte quota.
-    pub(crate) fn heard_counts(&self) -> &Reports {
-        &self.heard_counts
-    }
-
     pub(crate) fn estimate(&self, piece: &PieceName) -> Option<Estimate> {
         self.sizes.lock().estimates.get(piece).cloned()
     }

@@ -18,7 +18,7 @@ use crate::state::origin::{Link, Origin};
 /// A byte stream that closes when a given future completes.
 pub(crate) struct Connection {
     io: Box<dyn Io>,
-    link: Arc<Link>,
+    pub link: Arc<Link>,
     abort: BoxFuture<'static, ()>,
     is_aborted: bool,
     /// The connection's slot in its port's connection limit, released when the connection ends.
@@ -34,11 +34,6 @@ impl Connection {
         place: Option<OwnedSemaphorePermit>,
     ) -> Self {
         Self { io, link, abort: abort.boxed(), is_aborted: false, _place: place }
-    }
-
-    /// The other end of the connection.
-    pub(crate) fn link(&self) -> Arc<Link> {
-        self.link.clone()
     }
 
     fn counted(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {

@@ -159,7 +159,7 @@ pub(crate) fn secured(
     access: &Arc<Access>,
     is_tls_only: bool,
 ) -> Arc<dyn Dial> {
-    match access.guard().cloned() {
+    match access.guard.clone() {
         Some(guard) => Arc::new(Secured {
             dial: dial.clone(),
             guard,

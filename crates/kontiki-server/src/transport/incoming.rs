@@ -17,7 +17,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures::stream::{self, BoxStream};
-use futures::{Stream, StreamExt as _, future};
+use futures::{StreamExt as _, future};
 use kontiki_types::access::Proof;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
@@ -65,7 +65,8 @@ pub(crate) async fn turn_away(listener: &mut dyn Listener) -> Infallible {
 
 /// The connections made to one address.
 pub(crate) struct Incoming {
-    connections: BoxStream<'static, Connection>,
+    /// Ends when `abort` is cancelled.
+    pub connections: BoxStream<'static, Connection>,
     pub(crate) limit: Arc<PortLimit>,
 }
 
@@ -107,11 +108,6 @@ impl Incoming {
             }
         };
         Self { connections: connections.take_until(abort.cancelled_owned()).boxed(), limit }
-    }
-
-    /// Returns the connections as a stream. It ends when `abort` is cancelled.
-    pub(crate) fn into_stream(self) -> impl Stream<Item = io::Result<Connection>> + Send {
-        self.connections.map(Ok)
     }
 }
 

@@ -28,14 +28,14 @@ const TRANSFER_TIME_MAX: Duration = Duration::from_secs(10);
 /// The peers to which a connection has ended or failed. Only their links are probed, so a healthy
 /// cluster sends no probes.
 #[derive(Clone, Default)]
-pub(super) struct Disrupted(Arc<Mutex<BTreeSet<NodeId>>>);
+pub(crate) struct Disrupted(Arc<Mutex<BTreeSet<NodeId>>>);
 
 impl Disrupted {
     pub(super) fn note(&self, peer: NodeId) {
         self.0.lock().insert(peer);
     }
 
-    pub(super) fn take(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn take(&self) -> BTreeSet<NodeId> {
         std::mem::take(&mut self.0.lock())
     }
 }

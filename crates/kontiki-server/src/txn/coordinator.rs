@@ -289,7 +289,7 @@ impl Coordinator {
     /// Takes a place in the queue if that is worthwhile. If another coordinator has one for the
     /// same request, returns its phase instead.
     fn enter_queue(&mut self, has_conflicted: bool) -> Option<watch::Receiver<Phase>> {
-        let queue = self.this.transactions.queue();
+        let queue = &self.this.transactions.queue;
         let is_slow = self.this.network.round_trip() >= SLOW_FROM;
         if self.queued.is_some() {
             self.is_slow |= is_slow;

@@ -71,7 +71,7 @@ pub(crate) async fn change(
         .into());
     }
 
-    if this.access.is_always_closed()
+    if this.access.is_always_closed
         && matches!(change, AccessChange::SetMode { mode: Mode::Open | Mode::Rehearsing, .. })
     {
         let remedy =

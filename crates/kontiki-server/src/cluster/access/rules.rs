@@ -136,7 +136,7 @@ async fn keep(this: &ThisNode, dir: &Arc<dyn DataDir>) {
         let policy = Arc::clone(&access.policy());
         let dir = dir.clone();
         let version = policy.rules().head.version;
-        let is_always_closed = access.is_always_closed();
+        let is_always_closed = access.is_always_closed;
         let store = move || directory::rules::keep(dir.as_ref(), &policy, is_always_closed);
         let Ok(kept) = this.disk.blocking(store).await else {
             return;

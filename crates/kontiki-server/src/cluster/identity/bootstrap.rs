@@ -208,7 +208,7 @@ async fn write_first_map(
         ops.extend(merging_by_default(&plan.split_keys));
     }
 
-    if this.access.is_always_closed() {
+    if this.access.is_always_closed {
         ops.push(system::access::put_head(&Rules::empty(Rules::UNWRITTEN + 1, Mode::Closed).head));
     }
     ops.push(level::put(level));

@@ -39,7 +39,7 @@ fn is_due(access: &Access, usage: &UsageBook, piece: &Piece) -> bool {
 pub(super) async fn follow(this: &ThisNode) {
     let mut rested_at = BTreeMap::<NamespaceId, Instant>::new();
     loop {
-        this.usage.counting().until_asked().await;
+        this.usage.counting.until_asked().await;
         let began = Instant::now();
         rested_at.retain(|_, at| *at > began);
         let mut wanted = this.usage.wanted();
@@ -52,7 +52,7 @@ pub(super) async fn follow(this: &ThisNode) {
                     Duration::from_nanos(effort_ns * REST_TIMES);
             }
         }
-        this.usage.counting().end();
+        this.usage.counting.end();
     }
 }
 
@@ -85,8 +85,8 @@ pub(super) async fn led(this: &ThisNode, namespaces: &[NamespaceId]) -> Usages {
     };
     for _ in 0..2 {
         if pieces.iter().any(is_awaited) {
-            let counted = usage.counting().next_end();
-            usage.counting().ask();
+            let counted = usage.counting.next_end();
+            usage.counting.ask();
             let _ = timeout_at(began + WAIT_MAX, counted).await;
         }
     }

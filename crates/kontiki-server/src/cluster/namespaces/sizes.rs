@@ -122,7 +122,7 @@ pub(super) async fn follow(this: &ThisNode, tick: Duration) {
         let mut rest = Duration::ZERO;
         for piece in due {
             rest += Duration::from_nanos(
-                piece.measure(this, Precision::Quick, Some(this.usage.allowance())).await
+                piece.measure(this, Precision::Quick, Some(&this.usage.allowance)).await
                     * REST_TIMES,
             );
             if rest >= tick / 2 {
@@ -147,12 +147,12 @@ pub(super) async fn verify(this: &ThisNode, tick: Duration) {
             .into_iter()
             .filter(is_unverified)
             .min_by_key(|piece| verified_at.get(&piece.name).copied());
-        let Some(piece) = next.filter(|_| this.usage.allowance().allows_in_turn()) else {
+        let Some(piece) = next.filter(|_| this.usage.allowance.allows_in_turn()) else {
             continue;
         };
 
         verified_at.insert(piece.name, Instant::now());
-        piece.measure(this, Precision::Thorough, Some(this.usage.allowance())).await;
+        piece.measure(this, Precision::Thorough, Some(&this.usage.allowance)).await;
     }
 }
 

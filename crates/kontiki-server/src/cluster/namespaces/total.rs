@@ -76,9 +76,9 @@ pub(super) async fn follow(this: &ThisNode, tick: Duration) {
             }
         }
 
-        this.usage.recounting().end();
+        this.usage.recounting.end();
         this.dormancy.pause(PAUSE).await;
-        let _ = timeout(tick / 2, this.usage.recounting().until_asked()).await;
+        let _ = timeout(tick / 2, this.usage.recounting.until_asked()).await;
     }
 }
 
@@ -108,11 +108,11 @@ pub(crate) async fn measure(
     if is_in_doubt() {
         let settled = async {
             loop {
-                let recounted = this.usage.recounting().next_end();
+                let recounted = this.usage.recounting.next_end();
                 if !is_in_doubt() {
                     break;
                 }
-                this.usage.recounting().ask();
+                this.usage.recounting.ask();
                 recounted.await;
             }
         };

@@ -126,7 +126,7 @@ async fn poll_counts(this: &ThisNode) {
     let total = if suspects.is_empty() {
         Usages::new()
     } else {
-        poll(this, suspects, this.usage.heard_counts()).await.0
+        poll(this, suspects, &this.usage.heard_counts).await.0
     };
     this.access.tenants().hear_counts(&total);
 }

@@ -35,7 +35,7 @@ pub(crate) async fn run(
     loop {
         dormancy.until_awake().await;
         ticks.tick().await;
-        for peer in transport.take_disrupted() {
+        for peer in transport.disrupted.take() {
             peers.suspect(peer);
         }
 

@@ -48,7 +48,7 @@ async fn sizes_are_reported_as_unverified_while_the_allowance_is_spent() {
     node.ready(PATIENCE).await.expect("ready");
     let client = Client::connect([node.addr()]).await.expect("connects").with_timeout(PATIENCE);
     let tenant = client.create_namespace("tenant", QuotaChange::default()).await.expect("created");
-    let allowances = [&node.parts.this.meters.allowance, node.parts.this.usage.allowance()];
+    let allowances = [&node.parts.this.meters.allowance, node.parts.this.usage.allowance];
 
     // After overwrites, the bytes written cannot confirm a sample.
     allowances.iter().for_each(|allowance| allowance.spend(100_000_000_000));

@@ -18,7 +18,7 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 
 use super::Form;
-use super::health::{Fsyncs, encode_fsyncs};
+use super::health::{Fsyncs, encode_fsyncs, gauge};
 use crate::base::env::process::Process;
 use crate::state::origin::Traffic;
 use crate::state::peers::{KnownPeers, Pings};
@@ -47,12 +47,6 @@ struct Scrape {
     fsyncs: Option<Fsyncs>,
     quota_bytes: Option<u64>,
     process: Option<Process>,
-}
-
-fn gauge(encoder: &mut DescriptorEncoder<'_>, name: &str, help: &str, value: u64) -> fmt::Result {
-    encoder
-        .encode_descriptor(name, help, None, MetricType::Gauge)?
-        .encode_gauge(&i64::try_from(value).unwrap_or(i64::MAX))
 }
 
 fn counter(encoder: &mut DescriptorEncoder<'_>, name: &str, help: &str, value: f64) -> fmt::Result {

@@ -34,6 +34,17 @@ pub(super) fn encode_fsyncs(
     histogram.encode_histogram::<NoLabelSet>(total.as_secs_f64(), count, &buckets, None)
 }
 
+pub(super) fn gauge(
+    encoder: &mut DescriptorEncoder<'_>,
+    name: &str,
+    help: &str,
+    value: u64,
+) -> fmt::Result {
+    encoder
+        .encode_descriptor(name, help, None, MetricType::Gauge)?
+        .encode_gauge(&i64::try_from(value).unwrap_or(i64::MAX))
+}
+
 /// The values of one scrape.
 #[derive(Debug)]
 pub(crate) struct HealthMetrics {
@@ -62,9 +73,7 @@ impl HealthMetrics {
             .encode_gauge(&1_i64)?;
 
         let help = "The cluster level that this node uses";
-        encoder
-            .encode_descriptor("cluster_level", help, None, MetricType::Gauge)?
-            .encode_gauge(&i64::from(cluster_level.0))
+        gauge(encoder, "cluster_level", help, cluster_level.0.into())
     }
 
     fn encode_peers(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
@@ -89,9 +98,7 @@ impl HealthMetrics {
     }
 
     fn encode_redundancy(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let mut gauge = |name: &str, help: &str, count: usize| {
-            encoder.encode_descriptor(name, help, None, MetricType::Gauge)?.encode_gauge(&count)
-        };
+        let mut gauge = |name, help, count: usize| gauge(encoder, name, help, count as u64);
         let help = "Partitions of the cluster with fewer reachable voters than they should have, \
                     as seen from this node";
         gauge("partitions_under_replicated", help, self.redundancy.under_replicated)?;
@@ -148,9 +155,7 @@ impl Collector for HealthMetrics {
         self.encode_identity(&mut encoder)?;
         let help = "Live tasks of the node's tokio runtime, including the application's if it \
                     shares the runtime";
-        encoder
-            .encode_descriptor("runtime_tasks", help, None, MetricType::Gauge)?
-            .encode_gauge(&self.tasks)?;
+        gauge(&mut encoder, "runtime_tasks", help, self.tasks as u64)?;
         self.encode_peers(&mut encoder)?;
         self.encode_redundancy(&mut encoder)?;
         self.encode_problems(&mut encoder)?;
