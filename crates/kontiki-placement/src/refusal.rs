@@ -6,79 +6,34 @@ use kontiki_types::{Descriptor, NodeId, NodeState, PartitionId, Role};
 
 use crate::View;
 
-/// Why a node cannot be decommissioned or removed. Its message says what to do.
+/// Why a node cannot be decommissioned or removed. Its message says what to do. If several
+/// partitions are in the way, it names the first.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the variants describe their fields")]
 pub enum Refusal {
-    /// No such node.
-    Unknown {
-        /// The node.
-        node: NodeId,
-        /// The cluster's current members.
-        known: Vec<NodeId>,
-    },
+    /// No such node. The cluster's current members are `known`.
+    Unknown { node: NodeId, known: Vec<NodeId> },
     /// The node is already gone or lost, so it cannot be decommissioned.
-    NoMember {
-        /// The node.
-        node: NodeId,
-        /// Its current state.
-        state: NodeState,
-    },
+    NoMember { node: NodeId, state: NodeState },
     /// No other node can accept replicas.
-    OnlyNode {
-        /// The node.
-        node: NodeId,
-    },
-    /// For some partition, no other node could take over this node's replica.
-    NowhereToGo {
-        /// The node.
-        node: NodeId,
-        /// The first partition whose replica has nowhere to go.
-        partition: PartitionId,
-        /// The number of replicas of that partition.
-        replicas: usize,
-        /// How many nodes would be left.
-        left: usize,
-    },
+    OnlyNode { node: NodeId },
+    /// A partition has so many `replicas` that none of the nodes that would be `left` could take
+    /// over this node's.
+    NowhereToGo { node: NodeId, partition: PartitionId, replicas: usize, left: usize },
     /// The node responds, so it should be decommissioned instead of removed.
-    Alive {
-        /// The node.
-        node: NodeId,
-    },
+    Alive { node: NodeId },
     /// The node holds the only replica of a partition.
-    OnlyReplica {
-        /// The node.
-        node: NodeId,
-        /// The partition.
-        partition: PartitionId,
-    },
-    /// Without the node, a partition could never regain a quorum.
-    NoMajority {
-        /// The node.
-        node: NodeId,
-        /// The first such partition.
-        partition: PartitionId,
-        /// The number of the partition's working voters on other nodes.
-        alive: usize,
-        /// The total number of the partition's voters.
-        voters: usize,
-    },
+    OnlyReplica { node: NodeId, partition: PartitionId },
+    /// Without the node, a partition could never regain a quorum. Only `alive` of its `voters` work
+    /// on other nodes.
+    NoMajority { node: NodeId, partition: PartitionId, alive: usize, voters: usize },
     /// A partition has no leader. Its voters may have changed since the partition map was written,
     /// and only a leader knows the current voters. This refusal is transient if the partition has a
     /// quorum.
-    NoLeader {
-        /// The node.
-        node: NodeId,
-        /// The first such partition.
-        partition: PartitionId,
-    },
+    NoLeader { node: NodeId, partition: PartitionId },
     /// A partition's replicas are being changed, and its current or upcoming voters need the node
     /// for a quorum. This is transient.
-    Changing {
-        /// The node.
-        node: NodeId,
-        /// The first such partition.
-        partition: PartitionId,
-    },
+    Changing { node: NodeId, partition: PartitionId },
 }
 
 impl fmt::Display for Refusal {

@@ -100,7 +100,6 @@ impl Local {
         Self { this: self.this.clone(), origin, ..*self }
     }
 
-    /// The caller.
     pub(crate) fn origin(&self) -> &Origin {
         &self.origin
     }

@@ -16,7 +16,6 @@ pub(crate) struct CountedExec {
 }
 
 impl CountedExec {
-    /// Wraps `exec`.
     pub(crate) fn new(exec: Arc<dyn Exec>) -> Self {
         Self { exec, running: TaskTracker::new() }
     }

@@ -22,7 +22,6 @@ use crate::base::security::SecurityOptions;
 
 /// The listen address that stands for any free port on loopback.
 pub(crate) const LISTEN_ANYWHERE: &str = "127.0.0.1:0";
-/// The default name of a new cluster.
 pub(crate) const DEFAULT_CLUSTER_NAME: &str = "kontiki";
 /// The maximum length of a cluster name, which is used as a label in logs and metrics.
 const CLUSTER_NAME_BYTES_MAX: usize = 128;

@@ -34,7 +34,6 @@ use crate::state::this_node::ThisNode;
 
 /// Runs until the node stops.
 pub(crate) async fn run(this: ThisNode, periods: Periods) {
-    // The sender lives as long as the node.
     this.access.until(|| this.access.tenants().is_used()).await;
     tokio::join!(
         sizes::follow(&this, periods.tick),

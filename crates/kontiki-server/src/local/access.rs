@@ -132,7 +132,6 @@ impl Local {
     pub(super) async fn rules_kept(&self, version: u64) -> Result<(), CallError> {
         let access = &self.this.access;
         access.reach(version).await;
-        // The wait cannot fail, because the channel's sender lives as long as `access`.
         access.until_stored(version).await;
         Ok(())
     }

@@ -65,7 +65,6 @@ impl Host for EtcdHost {
     fn until_auth(&self) -> BoxFuture<'static, ()> {
         let access = self.0.access.clone();
         Box::pin(async move {
-            // The wait cannot fail, because the channel's sender lives as long as `access`.
             access.until(|| access.has_logins()).await;
         })
     }

@@ -22,7 +22,6 @@ pub(super) fn span_of(method: &'static str, traceparent: Option<&str>) -> Span {
     }
 }
 
-/// Returns the `traceparent` of a request.
 pub(super) fn traceparent(headers: &HeaderMap) -> Option<&str> {
     headers.get(TRACEPARENT_METADATA)?.to_str().ok()
 }

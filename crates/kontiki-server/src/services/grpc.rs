@@ -58,7 +58,6 @@ static TIMEOUT_HEADER: HeaderName = HeaderName::from_static("grpc-timeout");
 /// The services, ready to be served.
 pub(crate) struct Services {
     gate: Gate,
-    /// The handle for reporting the services' health.
     pub health: HealthReporter,
     http2: Http2,
 }

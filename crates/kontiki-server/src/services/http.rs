@@ -131,7 +131,6 @@ impl Probes {
     }
 }
 
-/// Serves until `stopped`.
 pub(crate) async fn serve(incoming: Incoming, probes: Probes, stopped: CancellationToken) {
     let routes = Router::new()
         .route("/metrics", get(metrics_text))

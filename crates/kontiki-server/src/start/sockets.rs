@@ -10,7 +10,6 @@ use crate::base::env::{Accepted, Env, Listener};
 use crate::base::options::{LISTEN_ANYWHERE, NodeOptions, TlsOnly};
 use crate::start::own_port::is_name;
 
-/// The sockets that a node listens on.
 pub(super) struct Sockets {
     pub grpc: Box<dyn Listener>,
     pub addr: String,

@@ -43,7 +43,6 @@ pub(crate) struct Admission {
 }
 
 impl Admission {
-    /// Creates the limits, with all slots free.
     pub(crate) fn new(options: AdmissionOptions) -> Self {
         Self {
             is_closed: AtomicBool::new(false),
@@ -67,7 +66,6 @@ impl Admission {
         self.is_closed.load(Ordering::Acquire)
     }
 
-    /// Admits a read.
     pub(crate) fn read(&self, read: &Read) -> Result<Admitted<'_>, Retry> {
         Ok(self.room_for(read)?.take())
     }

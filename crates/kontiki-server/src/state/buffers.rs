@@ -34,7 +34,6 @@ const RETRY_AFTER_MS: u64 = 50;
 /// Identifies a connection or a namespace within one pool.
 pub(crate) type Account = usize;
 
-/// The memory pools of a node.
 pub(crate) struct Buffers {
     /// The pool for read and write requests, which are counted from their first byte until they are
     /// answered.

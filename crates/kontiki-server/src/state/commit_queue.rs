@@ -64,7 +64,6 @@ pub(crate) struct QueuePosition {
     commit: Arc<QueuedCommit>,
 }
 
-/// The result of entering the queue.
 pub(crate) enum Entered {
     New(QueuePosition),
     /// The request is a retry, and this is the phase of its coordinator.

@@ -120,7 +120,6 @@ impl MapCopy {
         self.current.borrow().clone()
     }
 
-    /// Subscribes to changes of the map.
     pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<PartitionMap>> {
         self.current.subscribe()
     }
@@ -203,7 +202,6 @@ impl MapCopy {
         self.heard.subscribe()
     }
 
-    /// Returns a node's address.
     pub(crate) fn addr(&self, node: NodeId) -> Option<String> {
         let current = self.current.borrow();
         let known = current.node(node).map(|info| info.addr.clone());

@@ -62,7 +62,6 @@ struct Costs {
 /// merged.
 #[derive(Default)]
 pub(crate) struct Meter {
-    /// The range epoch.
     pub(crate) range_epoch: u64,
     /// Each call in flight holds a clone.
     costs: Arc<Costs>,
@@ -92,12 +91,10 @@ pub(crate) struct SizeFigures {
 }
 
 impl Meters {
-    /// All meters.
     pub(crate) fn all(&self) -> Arc<BTreeMap<PartitionId, Arc<Meter>>> {
         self.led.load_full()
     }
 
-    /// Replaces all meters.
     pub(crate) fn set(&self, led: BTreeMap<PartitionId, Arc<Meter>>) {
         self.led.store(Arc::new(led));
     }
@@ -164,7 +161,6 @@ impl Meters {
 }
 
 impl Meter {
-    /// A meter that has counted nothing.
     pub(crate) fn new(range_epoch: u64) -> Self {
         let meter = Self { range_epoch, ..Self::default() };
         meter.sample_for(None);
@@ -187,12 +183,10 @@ impl Meter {
         self.overlap.swap(0, Relaxed) > 0
     }
 
-    /// Returns the number of writes so far.
     pub(crate) fn writes(&self) -> u64 {
         self.writes.load(Relaxed)
     }
 
-    /// The bytes of all writes so far.
     pub(crate) fn written_bytes(&self) -> u64 {
         self.written_bytes.load(Relaxed)
     }

@@ -111,7 +111,6 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
-    /// Creates and registers all metrics.
     pub(crate) fn new(tenants: Arc<Tenants>) -> Self {
         let mut metrics = Self::default();
         let mut registry = Registry::with_prefix(PREFIX);
@@ -199,7 +198,6 @@ impl Metrics {
         counter.inc();
     }
 
-    /// Counts one gRPC call.
     pub(crate) fn grpc<T>(&self, method: &'static str, result: &Result<T, tonic::Status>) {
         let code = result.as_ref().err().map_or(tonic::Code::Ok, tonic::Status::code);
         let look_up =

@@ -54,7 +54,6 @@ impl Network {
         }
     }
 
-    /// Returns whether [`Self::note_reached`] was called.
     pub(crate) fn is_reached(&self) -> bool {
         self.is_reached.load(Ordering::Relaxed)
     }

@@ -35,7 +35,6 @@ pub(crate) struct Start {
     pub zone: String,
     /// The node's current incarnation (start), and the earlier starts that led to it.
     pub lineage: Lineage,
-    /// The version of the program.
     pub version: &'static str,
     pub at: Instant,
 }
@@ -96,7 +95,6 @@ impl OwnIdentity {
         self.at_floor.cancelled().await;
     }
 
-    /// This node's id.
     pub(crate) fn node(&self) -> NodeId {
         self.identity.node
     }
@@ -168,7 +166,6 @@ impl OwnIdentity {
         map.nodes.iter().all(|node| node.id == self.node() || node.state == NodeState::Gone)
     }
 
-    /// The current incarnation of this node.
     pub(crate) fn incarnation(&self) -> Incarnation {
         Incarnation { starts: self.counted.load(Ordering::Relaxed), ..self.start.lineage.newest() }
     }

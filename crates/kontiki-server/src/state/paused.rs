@@ -32,7 +32,6 @@ impl Drop for Paused<'_> {
 }
 
 impl PausedStreams {
-    /// Allows `max` paused streams.
     pub(crate) fn new(max: usize) -> Self {
         Self { max, streams: Mutex::default() }
     }

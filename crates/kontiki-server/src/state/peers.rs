@@ -207,7 +207,6 @@ impl KnownPeers {
         }
     }
 
-    /// Records a ping from a peer.
     pub(crate) fn note_pinged(&self, peer: NodeId) {
         if let Some(record) = self.peers.lock().get_mut(&peer).filter(|record| record.is_broken()) {
             record.heard = Some(Instant::now());

@@ -64,7 +64,6 @@ impl Problems {
         self.ports.lock().push(limit);
     }
 
-    /// Records an unplanned election.
     pub(crate) fn note_election(&self, partition: PartitionId, term: u64) {
         let mut elections = self.elections.lock();
         elections.truncate(ELECTIONS_MAX - 1);

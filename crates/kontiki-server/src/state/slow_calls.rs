@@ -14,7 +14,6 @@ const KEPT_MAX: usize = 128;
 /// The minimum interval between two log lines.
 const LOG_EVERY: Duration = Duration::from_secs(1);
 
-/// The slow calls of one node.
 pub(crate) struct SlowCalls {
     /// A call that takes this long is slow.
     pub(crate) threshold: Duration,

@@ -29,7 +29,6 @@ use crate::state::{Access, Disk, Replicas};
 pub(crate) struct ClusterRecord {
     /// The cluster's id: the same as in every member's identity.
     pub id: ClusterId,
-    /// The cluster's name.
     pub name: String,
     /// The cluster's replication factor: how many replicas a partition should have, as soon as
     /// there are nodes for them.
@@ -39,7 +38,6 @@ pub(crate) struct ClusterRecord {
 /// The parts of the system partition that the node needs, as of one moment.
 #[derive(Clone)]
 pub(crate) struct SystemState {
-    /// The map.
     pub map: Arc<PartitionMap>,
     /// The cluster's replication factor as it was configured, or 0 if there is no cluster yet.
     pub replicas: u32,

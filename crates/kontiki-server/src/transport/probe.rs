@@ -40,7 +40,6 @@ impl Disrupted {
     }
 }
 
-/// The result of a probe.
 pub(crate) enum Probed {
     Sound,
     Defective(Defect),

@@ -65,7 +65,6 @@ fn founding_partitions(
 pub(crate) struct Plan {
     /// All founding members, including this node.
     pub members: Vec<(NodeId, String)>,
-    /// The split keys.
     pub split_keys: Vec<Bytes>,
     /// Whether the split keys were taken over from a former cluster. It is then unknown which of
     /// them a user requested.

@@ -65,7 +65,6 @@ pub(crate) fn conflict() -> CallError {
     CallError::unavailable("the nodes or rules of the cluster have changed meanwhile; ask again")
 }
 
-/// Sets the entry of a node.
 pub(crate) fn put_node(node: &NodeInfo) -> Op<Bytes> {
     Op::Put { key: system::node_key(node.id), value: system::encode_node(node) }
 }

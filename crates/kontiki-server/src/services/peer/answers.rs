@@ -42,7 +42,6 @@ pub(super) struct Answers<Calls = Streaming<v1::PeerCalls>> {
 type CallHandler = Box<dyn Fn(v1::PeerCall) -> BoxFuture<'static, v1::PeerAnswer> + Send>;
 
 impl Answers {
-    /// Creates the stream that serves `calls`.
     pub(super) fn new(
         groups: Arc<Groups>,
         sender: Sender,

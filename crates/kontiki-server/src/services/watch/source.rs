@@ -26,7 +26,6 @@ const START_TIMEOUT: Duration = Duration::from_secs(2);
 /// token.
 const SLOT_BYTES: usize = 16 * 1024;
 
-/// One update of one watch.
 pub(super) struct WatchUpdate {
     pub(super) events: Arc<Vec<Event>>,
     pub(super) resume_token: Mark,

@@ -33,7 +33,6 @@ impl AccessMetrics {
         );
     }
 
-    /// Counts one refused call.
     pub(crate) fn refusal(&self, user: &str, method: &'static str, reason: Denial) {
         self.refusals
             .get_or_create(&RefusalLabels { user: user.to_owned(), method, reason: reason.name() })

@@ -76,7 +76,6 @@ impl PartitionMetrics {
         registry.register("write_window", help, self.write_window.clone());
     }
 
-    /// Counts one split.
     pub(crate) fn split(&self, reason: &'static str) {
         self.splits.get_or_create(&[("reason", reason)]).inc();
     }
