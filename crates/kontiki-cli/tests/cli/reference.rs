@@ -73,7 +73,14 @@ fn registered() -> Vec<String> {
         let source = std::fs::read_to_string(path).expect("a source file");
         let source = source.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
         for (before, literal) in source.split('"').zip(source.split('"').skip(1)) {
-            let calls = [".register(", ".register_with_unit(", ".encode_descriptor("];
+            // The last one begins a row of a table of metrics.
+            let calls = [
+                ".register(",
+                ".register_with_unit(",
+                ".encode_descriptor(",
+                "per_replica(",
+                "\n        (",
+            ];
             if literal.starts_with("etcd_") {
                 names.push(literal.to_owned());
             } else if calls.into_iter().any(|call| before.trim_end().ends_with(call)) {

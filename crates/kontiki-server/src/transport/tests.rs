@@ -155,7 +155,11 @@ async fn heartbeats_do_not_wait_behind_entries_that_a_follower_does_not_read() {
         .add_service(
             PeerServer::new(Played(echo_all)).max_decoding_message_size(PEER_MESSAGE_BYTES_MAX),
         )
-        .serve_with_incoming(Incoming::new(listener, None, u64::MAX, cut.clone()).into_stream());
+        .serve_with_incoming(
+            Incoming::new(listener, None, u64::MAX, cut.clone())
+                .connections
+                .map(Ok::<_, std::io::Error>),
+        );
     let serving = tokio::spawn(serving);
     let peers =
         Peers::new(Arc::new(MapCopy::new(vec![(to, addr)])), Arc::new(TcpDial), mpsc::channel(1).0);
