@@ -94,14 +94,3 @@ pub enum SplitReason {
     /// The partition holds namespaces with different replication factors.
     Namespace,
 }
-
-impl SplitReason {
-    /// The label in metrics and logs.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Size => "size",
-            Self::Load => "load",
-            Self::Namespace => "namespace",
-        }
-    }
-}

@@ -275,7 +275,7 @@ fn display(view: &View, step: &Step) -> String {
             let side = if *child_is_left { "left" } else { "right" };
             format!(
                 "{partition}: split by {} at {at}, {first} leads {child} on the {side}",
-                reason.name()
+                format!("{reason:?}").to_lowercase()
             )
         }
         Step::Merge { left, right } => format!("{} absorbs {}", left.partition, right.partition),
