@@ -23,7 +23,7 @@ impl RawTable {
     ) -> BoxFuture<'a, Result<u64, Error>> {
         Box::pin(async move {
             self.check_namespace(tx)?;
-            self.spare_none(Some(tx), index.map(Arc::as_ref), &mut selection).await?;
+            self.spare_none(Some(tx), index, &mut selection).await?;
             selection.limit = selection.limit.min(KEYS_MAX as u64 + 1);
 
             let rows = self.rows_to_delete(tx, index, selection).await?;
@@ -50,7 +50,7 @@ impl RawTable {
         let rows = Arc::clone(self).fetch(Some(tx), index.cloned(), selection.clone()).await?;
         if let Some(index) = index {
             // A lookup also returns the rows that it cannot check.
-            rows.iter().try_for_each(|row| self.found_at(index, &selection, row).map(drop))?;
+            rows.iter().try_for_each(|row| self.entries_of(index, row).map(drop))?;
         }
         Ok(rows.into_iter().map(|row| (row.key, row.value)).collect())
     }
@@ -66,7 +66,7 @@ impl RawTable {
         let mut edits = Vec::new();
         let mut leaves_entries = false;
         for (key, value) in rows {
-            let (own, is_complete) = self.known_edits(key, Some(value), None)?;
+            let (own, is_complete) = self.edits(key, Some(value), None)?;
             edits.extend(own);
             leaves_entries |= admitted.is_changed || !is_complete;
         }

@@ -7,6 +7,7 @@
 //! selects.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bytes::Bytes;
@@ -54,7 +55,7 @@ struct Round {
 
 struct Deletion<'a> {
     table: &'a RawTable,
-    index: Option<&'a RawIndex>,
+    index: Option<&'a Arc<RawIndex>>,
     selection: Span,
     /// The version at which the index is scanned.
     snapshot: Option<Version>,
@@ -74,7 +75,7 @@ impl RawTable {
     /// number.
     pub(super) fn delete_all<'a>(
         &'a self,
-        index: Option<&'a RawIndex>,
+        index: Option<&'a Arc<RawIndex>>,
         selection: Span,
     ) -> BoxFuture<'a, Result<u64, Error>> {
         let undecodable = Mutex::new(None);
@@ -258,7 +259,7 @@ impl Deletion<'_> {
     /// A row that has changed since the snapshot is selected wherever its entry now lies.
     fn is_selected(&self, row: &Row, found: &Found) -> Result<bool, Error> {
         let Some(index) = self.index else { return Ok(true) };
-        let at = self.table.found_at(index, &self.selection, row)?;
+        let at = self.table.entries_of(index, row)?.found_at(&self.selection);
         Ok(at.is_some_and(|at| at == found.at || Some(row.version) > self.snapshot))
     }
 

@@ -1,12 +1,11 @@
 //! Works out how the index entries must change when a row changes, and enforces uniqueness.
 
-use std::collections::BTreeSet;
-use std::fmt;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kontiki_client::Transaction;
 use kontiki_client::toolkit::TransactionExt as _;
-use kontiki_client::{Transaction, WriteBatch};
 use kontiki_types::{Error, ErrorKind, Row};
 
 use super::expiry::Expiry;
@@ -14,7 +13,8 @@ use super::layout::{RawIndex, RawTable};
 use super::read::{Fetcher, PAGE_KEYS_MAX, Source};
 
 /// The cause of an `ErrorKind::ConditionFailed` that a unique index has raised.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the unique index `{index}` already contains the value")]
 pub struct UniqueViolation {
     index: String,
 }
@@ -22,7 +22,7 @@ pub struct UniqueViolation {
 impl UniqueViolation {
     /// Returns the violation that caused an error, if there is one.
     pub fn of(error: &Error) -> Option<&Self> {
-        std::error::Error::source(error)?.downcast_ref()
+        error.downcast_ref()
     }
 
     /// Returns the name of the index.
@@ -31,15 +31,8 @@ impl UniqueViolation {
     }
 }
 
-impl fmt::Display for UniqueViolation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the unique index `{}` already contains the value", self.index)
-    }
-}
-
-impl std::error::Error for UniqueViolation {}
-
 /// What a change of a row means for one index entry.
+#[derive(Clone)]
 pub(super) struct Edit {
     pub(super) index: Arc<RawIndex>,
     pub(super) action: Action,
@@ -58,21 +51,27 @@ pub(super) enum Action {
     Keep,
 }
 
+impl Fetcher<Edit> {
+    /// Reads the stored entry of each edit.
+    pub(super) fn of_entries(edits: Vec<Edit>) -> Self {
+        Self::new(edits.into_iter().map(|edit| (edit.entry_key.clone(), edit)).collect())
+    }
+}
+
+impl Edit {
+    fn new(index: &Arc<RawIndex>, action: Action, row_key: &Bytes, entry_key: Bytes) -> Self {
+        let expiry = Expiry::Never;
+        Self { index: Arc::clone(index), action, row_key: row_key.clone(), entry_key, expiry }
+    }
+}
+
 impl RawTable {
     /// Returns the edits of all indexes for a row whose value changes. `None` stands for an absent
     /// row.
+    ///
+    /// Also returns whether they are complete. If the old row cannot be indexed, its entries are
+    /// unknown, and any that exist stay behind as stale ones.
     pub(super) fn edits(
-        &self,
-        key: &Bytes,
-        old: Option<&Bytes>,
-        new: Option<&Bytes>,
-    ) -> Result<Vec<Edit>, Error> {
-        self.known_edits(key, old, new).map(|(edits, _)| edits)
-    }
-
-    /// Like [`RawTable::edits`], but also returns whether they are complete. If the old row cannot
-    /// be indexed, its entries are unknown, and any that exist stay behind as stale ones.
-    pub(super) fn known_edits(
         &self,
         key: &Bytes,
         old: Option<&Bytes>,
@@ -87,9 +86,9 @@ impl RawTable {
         for index in self.seal() {
             let new = new
                 .as_deref()
-                .map_or(Ok(BTreeSet::new()), |value| self.entries_of_decoded(index, key, value))?;
+                .map_or(Ok(BTreeSet::new()), |value| self.storable_entries(index, key, value))?;
             let old = match &old {
-                Some(Some(value)) => self.entries_of_decoded(index, key, value.as_ref()).ok(),
+                Some(Some(value)) => self.storable_entries(index, key, value.as_ref()).ok(),
                 Some(None) => None,
                 None => Some(BTreeSet::new()),
             };
@@ -101,13 +100,7 @@ impl RawTable {
                     (true, false) => Action::Remove,
                     (false, _) => Action::Add,
                 };
-                edits.push(Edit {
-                    index: Arc::clone(index),
-                    action,
-                    row_key: key.clone(),
-                    entry_key,
-                    expiry: Expiry::Never,
-                });
+                edits.push(Edit::new(index, action, key, entry_key));
             }
         }
         self.check_entries(key, &edits)?;
@@ -115,27 +108,49 @@ impl RawTable {
     }
 
     /// Returns the edits of some indexes for a row whose value stays.
-    pub(super) fn kept_entries(
+    pub(super) fn kept_entries<'a>(
         &self,
-        row: &Row,
-        is_wanted: impl Fn(&RawIndex) -> bool,
+        indexes: impl IntoIterator<Item = &'a Arc<RawIndex>>,
+        key: &Bytes,
+        value: &[u8],
     ) -> Result<Vec<Edit>, Error> {
-        let mut indexes = self.seal().iter().filter(|index| is_wanted(index)).peekable();
+        let mut indexes = indexes.into_iter().peekable();
         let Some(first) = indexes.peek() else { return Ok(Vec::new()) };
-        let value = self.decode(first, &row.key, &row.value)?;
+        let value = self.decode(first, key, value)?;
 
         let mut edits = Vec::new();
         for index in indexes {
-            let keys = self.entries_of_decoded(index, &row.key, value.as_ref())?;
-            edits.extend(keys.into_iter().map(|entry_key| Edit {
-                index: Arc::clone(index),
-                action: Action::Keep,
-                row_key: row.key.clone(),
-                entry_key,
-                expiry: Expiry::Never,
-            }));
+            let keys = self.storable_entries(index, key, value.as_ref())?;
+            edits.extend(keys.into_iter().map(|entry| Edit::new(index, Action::Keep, key, entry)));
         }
         Ok(edits)
+    }
+
+    /// Returns the edits whose entries do not point to their rows. Each comes with the key of the
+    /// row that has the value instead, if `is_rival` holds for that key.
+    pub(super) async fn missing_entries(
+        &self,
+        source: &mut Source<'_>,
+        edits: Vec<Edit>,
+        is_rival: fn(&Edit, &Bytes) -> bool,
+    ) -> Result<Vec<(Edit, Option<Bytes>)>, Error> {
+        let mut missing = Vec::new();
+        let mut taken = VecDeque::new();
+        let mut entries = Fetcher::of_entries(edits);
+        while let Some((edit, entry)) = entries.next(source).await? {
+            match entry.map(|entry| self.target(&entry)) {
+                Some(target) if target == edit.row_key => {}
+                Some(target) if is_rival(&edit, &target) => taken.push_back((target, edit)),
+                _ => missing.push((edit, None)),
+            }
+        }
+
+        let mut owners = Fetcher::new(taken);
+        while let Some((edit, owner)) = owners.next(source).await? {
+            let owner = owner.filter(|owner| self.confirms(&edit.index, owner, &edit.entry_key));
+            missing.push((edit, owner.map(|owner| owner.key)));
+        }
+        Ok(missing)
     }
 
     /// Drops the edits that keep an existing entry, and prefetches the entries that
@@ -151,8 +166,7 @@ impl RawTable {
     ) -> Result<Vec<Edit>, Error> {
         let (kept, mut edits): (Vec<_>, Vec<_>) =
             edits.into_iter().partition(|edit| edit.action == Action::Keep);
-        let mut entries =
-            Fetcher::new(kept.into_iter().map(|edit| (edit.entry_key.clone(), edit)).collect());
+        let mut entries = Fetcher::of_entries(kept);
         let client = self.client.with_timeout(tx.time_left());
         while let Some((edit, entry)) = entries.next(&mut Source::Latest(&client)).await? {
             if !self.is_own(&edit, entry.as_ref()) {
@@ -202,19 +216,6 @@ impl RawTable {
         entry.is_some_and(|entry| entry.value == self.pointer(&edit.row_key))
     }
 
-    /// Adds an entry without having read it. The batch fails if a unique value has an entry, even a
-    /// stale one.
-    pub(super) fn add_if_free(&self, batch: WriteBatch, edit: Edit) -> WriteBatch {
-        let batch =
-            if edit.index.is_unique { batch.if_absent(edit.entry_key.clone()) } else { batch };
-        batch.put(edit.entry_key, self.pointer(&edit.row_key))
-    }
-
-    /// Returns the condition that the stored entry of an edit points to the edit's row.
-    pub(super) fn if_own(&self, edit: &Edit) -> WriteBatch {
-        WriteBatch::new().if_value(edit.entry_key.clone(), self.pointer(&edit.row_key))
-    }
-
     pub(super) fn duplicate(&self, index: &RawIndex, key: &[u8], owner_key: &[u8]) -> Error {
         let row = self.describe(key);
         let owner = self.describe(owner_key);
@@ -223,10 +224,7 @@ impl RawTable {
             "{row} has the same value in the unique index `{index}` as {owner}; choose another \
              value, or change or delete that row first"
         );
-        Error::with_source(
-            ErrorKind::ConditionFailed,
-            why,
-            UniqueViolation { index: index.clone() },
-        )
+        let cause = UniqueViolation { index: index.clone() };
+        Error::with_source(ErrorKind::ConditionFailed, why, cause)
     }
 }

@@ -15,7 +15,7 @@ use super::codec::Typed;
 use super::key_like::{KeyLike, PrefixLike, RangeLike};
 use super::layout::{RawIndex, Span};
 use super::query::{ByIndex, Query};
-use super::repair::{MismatchKind, RawMismatch};
+use super::repair::MismatchKind;
 
 /// Finds the rows of a [`Table<K, V>`](crate::Table) by a value of type `I`. Results are ordered by
 /// that value, and then by key. A row with several matching values appears once, at the first of
@@ -137,7 +137,7 @@ impl<I: EncodeKey, K: 'static, V: 'static> Index<I, K, V> {
     /// changes no key, and concurrent writes cause no false reports.
     pub async fn check(&self) -> Result<Vec<Mismatch<K>>, Error> {
         let found = self.table.raw.check(&self.raw).await?;
-        let decode = |RawMismatch { kind, row_key, .. }| Mismatch {
+        let decode = |(kind, row_key): (MismatchKind, Bytes)| Mismatch {
             kind,
             key: self.table.key(&row_key).ok(),
             stored_key: row_key,

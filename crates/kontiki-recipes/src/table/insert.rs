@@ -94,7 +94,7 @@ impl Batches<'_> {
 
     fn read_row(&mut self) -> Option<Result<NewRow, Error>> {
         Some(self.input.next()?.and_then(|(key, value)| {
-            let entries = self.table.edits(&key, None, Some(&value))?;
+            let (entries, _) = self.table.edits(&key, None, Some(&value))?;
             Ok(NewRow { key, value, entries })
         }))
     }

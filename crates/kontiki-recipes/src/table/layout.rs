@@ -41,7 +41,8 @@ type Decode = Box<dyn Fn(&[u8]) -> Result<Box<dyn Any>, String> + Send + Sync>;
 type Extract = Box<dyn Fn(&[u8], &dyn Any) -> Result<Vec<Key>, Error> + Send + Sync>;
 
 /// The cause of an `ErrorKind::Undecodable` that a table has raised.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the row at `{}` cannot be decoded", key::display(.stored_key))]
 pub struct UndecodableRow {
     stored_key: Bytes,
 }
@@ -49,7 +50,7 @@ pub struct UndecodableRow {
 impl UndecodableRow {
     /// Returns the row that caused an error, if there is one.
     pub fn of(error: &Error) -> Option<&Self> {
-        std::error::Error::source(error)?.downcast_ref()
+        error.downcast_ref()
     }
 
     /// Returns the key of the row in the store. See
@@ -58,14 +59,6 @@ impl UndecodableRow {
         &self.stored_key
     }
 }
-
-impl fmt::Display for UndecodableRow {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the row at `{}` cannot be decoded", key::display(&self.stored_key))
-    }
-}
-
-impl std::error::Error for UndecodableRow {}
 
 /// The untyped part of a table, which works on bytes. Clones share all that changes.
 #[derive(Clone)]
@@ -263,58 +256,42 @@ impl RawTable {
         panics::catch(|| (index.decode)(value)).flatten().map_err(|why| self.undecodable(key, &why))
     }
 
-    fn indexed_values(
+    /// Returns the entries that a row should have. They are derived from the encoded value, so that
+    /// writers and readers agree even if the codec drops a field.
+    pub(super) fn entries_of<'a>(
         &self,
-        index: &RawIndex,
-        key: &Bytes,
+        index: &'a RawIndex,
+        row: &'a Row,
+    ) -> Result<RowEntries<'a>, Error> {
+        self.entries_of_decoded(index, &row.key, self.decode(index, &row.key, &row.value)?.as_ref())
+    }
+
+    /// Like [`RawTable::entries_of`], for a row's key and its value in the table's type.
+    pub(super) fn entries_of_decoded<'a>(
+        &self,
+        index: &'a RawIndex,
+        key: &'a [u8],
         value: &dyn Any,
-    ) -> Result<Vec<Key>, Error> {
-        let panicked = |why| {
-            self.invalid(
-                key,
-                &format!(
-                    "has no value for the index `{}`: {why}; correct the row or the code",
-                    index.name
-                ),
-            )
-        };
-        let values = panics::catch(|| (index.extract)(key, value)).map_err(panicked)?;
-        values.map_err(|why| self.undecodable(key, &why))
+    ) -> Result<RowEntries<'a>, Error> {
+        let values = panics::catch(|| (index.extract)(key, value)).map_err(|why| {
+            let name = &index.name;
+            let why =
+                format!("has no value for the index `{name}`: {why}; correct the row or the code");
+            self.invalid(key, &why)
+        })?;
+        let values = values.map_err(|why| self.undecodable(key, &why))?;
+        let suffix = if index.is_unique { &[] } else { &key[self.rows.as_ref().len()..] };
+        Ok(RowEntries { prefix: index.entries.as_ref(), values, suffix })
     }
 
-    /// Returns what follows the indexed value in the keys of a row's index entries.
-    fn entry_suffix<'a>(&self, index: &RawIndex, row_key: &'a [u8]) -> &'a [u8] {
-        if index.is_unique { &[] } else { &row_key[self.rows.as_ref().len()..] }
-    }
-
-    fn entry_keys(&self, index: &RawIndex, row_key: &[u8], values: &[Key]) -> BTreeSet<Bytes> {
-        let suffix = self.entry_suffix(index, row_key);
-        values
-            .iter()
-            .map(|value| [index.entries.as_ref(), value.as_ref(), suffix].concat().into())
-            .collect()
-    }
-
-    /// Returns the keys of the index entries that a row should have, or fails if one is too long to
-    /// be stored. They are derived from the encoded value, so that writers and readers agree even
-    /// if the codec drops a field.
+    /// Returns the keys of a row's entries, or fails if one is too long to be stored.
     pub(super) fn storable_entries(
         &self,
         index: &RawIndex,
         key: &Bytes,
-        value: &[u8],
-    ) -> Result<BTreeSet<Bytes>, Error> {
-        self.entries_of_decoded(index, key, self.decode(index, key, value)?.as_ref())
-    }
-
-    /// Like [`RawTable::storable_entries`], for the result of [`RawTable::decode`].
-    pub(super) fn entries_of_decoded(
-        &self,
-        index: &RawIndex,
-        key: &Bytes,
         value: &dyn Any,
     ) -> Result<BTreeSet<Bytes>, Error> {
-        let entries = self.entry_keys(index, key, &self.indexed_values(index, key, value)?);
+        let entries = self.entries_of_decoded(index, key, value)?.keys();
         let limit = limits::KEY_BYTES_MAX;
         let Some(size) = entries.iter().map(Bytes::len).find(|size| *size > limit) else {
             return Ok(entries);
@@ -327,76 +304,10 @@ impl RawTable {
         Err(self.invalid(key, &why))
     }
 
-    fn has_value(
-        &self,
-        index: &RawIndex,
-        row_key: &[u8],
-        entry_key: &[u8],
-        values: &[Key],
-    ) -> bool {
-        let suffix = self.entry_suffix(index, row_key);
-        let indexed = entry_key
-            .strip_prefix(index.entries.as_ref())
-            .and_then(|rest| rest.strip_suffix(suffix));
-        indexed.is_some_and(|indexed| values.iter().any(|value| value.as_ref() == indexed))
-    }
-
     /// Returns whether a row really has the indexed value of an entry that points to it. A row that
     /// does not decode is assumed to have that value.
     pub(super) fn confirms(&self, index: &RawIndex, row: &Row, entry_key: &Bytes) -> bool {
-        let values = self
-            .decode(index, &row.key, &row.value)
-            .and_then(|value| self.indexed_values(index, &row.key, value.as_ref()));
-        let Ok(values) = values else { return true };
-        self.has_value(index, &row.key, entry_key, &values)
-    }
-
-    /// Returns whether a query of the entries in `selection` finds a row at this entry. That is the
-    /// first of the row's entries which the query meets, so it finds no row twice. Fails if the
-    /// row's indexed values are unknown.
-    pub(super) fn is_found_at(
-        &self,
-        index: &RawIndex,
-        selection: &Span,
-        row: &Row,
-        entry_key: &Bytes,
-    ) -> Result<bool, Error> {
-        self.is_decoded_found_at(
-            index,
-            selection,
-            (&row.key, self.decode(index, &row.key, &row.value)?.as_ref()),
-            entry_key,
-        )
-    }
-
-    /// Like [`RawTable::is_found_at`], for a row's key and its value in the table's type.
-    pub(super) fn is_decoded_found_at(
-        &self,
-        index: &RawIndex,
-        selection: &Span,
-        (key, value): (&Bytes, &dyn Any),
-        entry_key: &Bytes,
-    ) -> Result<bool, Error> {
-        let values = self.indexed_values(index, key, value)?;
-        if values.len() == 1 {
-            return Ok(
-                selection.contains(entry_key) && self.has_value(index, key, entry_key, &values)
-            );
-        }
-
-        Ok(selection.first_of(self.entry_keys(index, key, &values)).as_ref() == Some(entry_key))
-    }
-
-    /// Returns the entry at which a query of the entries in `selection` finds a row, if any.
-    pub(super) fn found_at(
-        &self,
-        index: &RawIndex,
-        selection: &Span,
-        row: &Row,
-    ) -> Result<Option<Bytes>, Error> {
-        let value = self.decode(index, &row.key, &row.value)?;
-        let values = self.indexed_values(index, &row.key, value.as_ref())?;
-        Ok(selection.first_of(self.entry_keys(index, &row.key, &values)))
+        self.entries_of(index, row).map_or(true, |entries| entries.contains(entry_key))
     }
 
     /// Describes a row for an error message.
@@ -416,11 +327,48 @@ impl RawTable {
             "{} cannot be decoded: {why}; correct the type, or delete the row",
             self.describe(row_key)
         );
-        Error::with_source(
-            ErrorKind::Undecodable,
-            why,
-            UndecodableRow { stored_key: Bytes::copy_from_slice(row_key) },
-        )
+        let cause = UndecodableRow { stored_key: Bytes::copy_from_slice(row_key) };
+        Error::with_source(ErrorKind::Undecodable, why, cause)
+    }
+}
+
+/// The entries that one row should have in one index.
+pub(super) struct RowEntries<'a> {
+    prefix: &'a [u8],
+    values: Vec<Key>,
+    /// What follows the indexed value in the key of each entry.
+    suffix: &'a [u8],
+}
+
+impl RowEntries<'_> {
+    fn keys(&self) -> BTreeSet<Bytes> {
+        let key = |value: &Key| Bytes::from([self.prefix, value.as_ref(), self.suffix].concat());
+        self.values.iter().map(key).collect()
+    }
+
+    fn contains(&self, key: &[u8]) -> bool {
+        let indexed = key.strip_prefix(self.prefix).and_then(|rest| rest.strip_suffix(self.suffix));
+        indexed.is_some_and(|indexed| self.values.iter().any(|value| value.as_ref() == indexed))
+    }
+
+    /// Returns the entry at which a query of `selection` finds the row, unless it skips the row.
+    /// That is the first one which the query meets, so it finds no row twice.
+    pub(super) fn found_at(&self, selection: &Span) -> Option<Bytes> {
+        let keys = self.keys();
+        if keys.iter().any(|key| selection.skipped.contains(key)) {
+            return None;
+        }
+
+        let mut selected = keys.into_iter().filter(|key| selection.contains(key));
+        if selection.reverse { selected.next_back() } else { selected.next() }
+    }
+
+    /// Compares an entry with [`RowEntries::found_at`]. For a single value, it builds no key.
+    pub(super) fn is_found_at(&self, selection: &Span, key: &Bytes) -> bool {
+        if self.values.len() == 1 {
+            return selection.contains(key) && self.contains(key);
+        }
+        self.found_at(selection).as_ref() == Some(key)
     }
 }
 
@@ -493,16 +441,6 @@ impl Span {
 
     pub(super) fn contains(&self, key: &Bytes) -> bool {
         (&self.start..&self.end).contains(&key)
-    }
-
-    /// Returns the first of a row's keys that a scan of the span meets, unless the row is skipped.
-    fn first_of(&self, keys: BTreeSet<Bytes>) -> Option<Bytes> {
-        if keys.iter().any(|key| self.skipped.contains(key)) {
-            return None;
-        }
-
-        let mut selected = keys.into_iter().filter(|key| self.contains(key));
-        if self.reverse { selected.next_back() } else { selected.next() }
     }
 
     pub(super) fn is_empty(&self) -> bool {

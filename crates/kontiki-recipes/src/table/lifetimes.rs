@@ -23,6 +23,14 @@ use super::layout::RawTable;
 use super::schema::Schema;
 
 impl RawTable {
+    /// Returns whether a key exists, and does not expire within this time.
+    pub(super) async fn outlasts(&self, key: &Bytes, time: Duration) -> Result<bool, Error> {
+        Ok(match self.client.ttl(key).await? {
+            Some(Ttl::Remaining(left)) => left > time,
+            ttl => ttl.is_some(),
+        })
+    }
+
     /// Returns the expiry for a new entry of a row that keeps its TTL. The transaction must have
     /// read the row, so that a change of the TTL is a conflict.
     pub(super) async fn remaining_expiry(

@@ -78,7 +78,7 @@ impl RawTable {
                 tx.delete(key.clone());
                 self.edits(key, Some(&row.value), None).map(Some)
             });
-            let Some(edits) = deleted.await? else { return Ok(false) };
+            let Some((edits, _)) = deleted.await? else { return Ok(false) };
 
             for step in edits.chunks(STEP_ENTRIES) {
                 self.client.transact(async |tx| self.delete_stale(tx, step).await).await?;

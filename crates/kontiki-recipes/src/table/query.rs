@@ -232,9 +232,9 @@ impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
     #[doc(alias = "sweep", alias = "purge", alias = "delete_where")]
     pub async fn delete(self) -> Result<u64, Error> {
         let mut selection = self.selection();
-        self.table.raw.spare_none(None, self.index.as_deref(), &mut selection).await?;
+        self.table.raw.spare_none(None, self.index.as_ref(), &mut selection).await?;
         let selection = self.table.raw.skip(self.index.as_ref(), selection).await?;
-        self.table.raw.delete_all(self.index.as_deref(), selection).await
+        self.table.raw.delete_all(self.index.as_ref(), selection).await
     }
 
     /// Like [`Query::delete`], but atomic, as a part of a transaction. A concurrent insert into the
@@ -296,13 +296,8 @@ impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
         row: &Row,
     ) -> Result<Option<(K, V)>, Error> {
         let (key, value) = self.table.row(&row.key, &row.value)?;
-        let is_found = self.table.raw.is_decoded_found_at(
-            index,
-            selection,
-            (&row.key, &value as &dyn Any),
-            entry_key,
-        )?;
-        Ok(is_found.then_some((key, value)))
+        let entries = self.table.raw.entries_of_decoded(index, &row.key, &value as &dyn Any)?;
+        Ok(entries.is_found_at(selection, entry_key).then_some((key, value)))
     }
 
     async fn collect(self, tx: Option<&mut Transaction>) -> Result<Vec<(K, V)>, Error> {

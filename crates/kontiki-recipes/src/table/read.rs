@@ -220,14 +220,14 @@ impl Lookup {
     /// A row that does not decode is found too, so that the caller reports it.
     fn is_found(&mut self, row: &Row, entry_key: &Bytes) -> bool {
         let Self { table, index, selection, .. } = self;
-        let is_found = match self.places.get_mut(&row.key) {
-            None => table.is_found_at(index, selection, row, entry_key),
-            Some(place) => table.found_at(index, selection, row).map(|at| {
-                *place = at;
-                place.take_if(|at| *at == *entry_key).is_some()
-            }),
+        let Ok(entries) = table.entries_of(index, row) else {
+            return self.undecodable.insert(row.key.to_vec());
         };
-        is_found.unwrap_or_else(|_| self.undecodable.insert(row.key.to_vec()))
+        let Some(place) = self.places.get_mut(&row.key) else {
+            return entries.is_found_at(selection, entry_key);
+        };
+        *place = entries.found_at(selection);
+        place.take_if(|at| *at == *entry_key).is_some()
     }
 
     pub(super) async fn collect<T>(
@@ -344,7 +344,7 @@ impl RawTable {
     pub(super) async fn check_finished(
         &self,
         source: &mut Source<'_>,
-        index: &RawIndex,
+        index: &Arc<RawIndex>,
     ) -> Result<bool, Error> {
         let record = source.get(vec![self.schema_key.clone()]).await?.pop().flatten();
         let is_finished = match &record {
@@ -364,7 +364,7 @@ impl RawTable {
     pub(super) fn look_up_in<'a>(
         &'a self,
         tx: &'a mut Transaction,
-        index: &'a RawIndex,
+        index: &'a Arc<RawIndex>,
         entry_key: &'a Bytes,
     ) -> BoxFuture<'a, Result<Option<Row>, Error>> {
         Box::pin(async move {
@@ -378,7 +378,7 @@ impl RawTable {
     /// Like [`RawTable::look_up_in`], but in a transaction of its own.
     pub(super) fn owner<'a>(
         &'a self,
-        index: &'a RawIndex,
+        index: &'a Arc<RawIndex>,
         entry_key: &'a Bytes,
     ) -> BoxFuture<'a, Result<Option<Row>, Error>> {
         Box::pin(async move {
@@ -404,7 +404,7 @@ impl RawTable {
     /// Reads a few entries and their rows. Returns `None` if the query needs a snapshot.
     pub(super) fn short_lookup<'a>(
         &'a self,
-        index: &'a RawIndex,
+        index: &'a Arc<RawIndex>,
         span: &'a Span,
     ) -> BoxFuture<'a, Result<Option<ShortLookup>, Error>> {
         if span.skip > 0 {
@@ -416,7 +416,7 @@ impl RawTable {
     async fn short_lookup_in(
         &self,
         tx: &mut Transaction,
-        index: &RawIndex,
+        index: &Arc<RawIndex>,
         span: &Span,
     ) -> Result<Option<ShortLookup>, Error> {
         let wanted = span.limit.min(SHORT_ENTRIES_MAX);
@@ -442,13 +442,14 @@ impl RawTable {
     /// Like [`RawTable::page`], if a short lookup suffices.
     async fn short_rows(
         &self,
-        index: &RawIndex,
+        index: &Arc<RawIndex>,
         selection: &Span,
         span: &Span,
     ) -> Result<Option<Vec<(Bytes, Row)>>, Error> {
         let Some(lookup) = self.short_lookup(index, span).await? else { return Ok(None) };
         Ok(lookup.select(|entry_key, row| {
-            Ok(self.is_found_at(index, selection, &row, &entry_key)?.then_some((entry_key, row)))
+            let is_found = self.entries_of(index, &row)?.is_found_at(selection, &entry_key);
+            Ok(is_found.then_some((entry_key, row)))
         }))
     }
 
@@ -477,7 +478,7 @@ impl RawTable {
     /// index is not finished.
     pub(super) async fn index_version(
         &self,
-        index: &RawIndex,
+        index: &Arc<RawIndex>,
         span: &Span,
     ) -> Result<Version, Error> {
         let version = self.snapshot_version(span.start.clone()).await?;
@@ -544,7 +545,7 @@ impl RawTable {
         span: Span,
     ) -> BoxFuture<'_, Result<Vec<Row>, Error>> {
         Box::pin(async move {
-            let mut source = self.source(tx, index.as_deref(), &span).await?;
+            let mut source = self.source(tx, index.as_ref(), &span).await?;
             let span = self.skip_in(&mut source, index.as_ref(), span).await?;
             match index {
                 None => source.scan(span.options()).await,
@@ -572,7 +573,7 @@ impl RawTable {
                 return Ok(rows);
             }
 
-            let mut source = self.source(None, index.as_deref(), &span).await?;
+            let mut source = self.source(None, index.as_ref(), &span).await?;
             let span = self.skip_in(&mut source, index.as_ref(), span).await?;
             let Some(index) = index else {
                 return Ok(source
@@ -638,7 +639,7 @@ impl RawTable {
     pub(super) fn spare_none<'a>(
         &'a self,
         tx: Option<&'a mut Transaction>,
-        index: Option<&'a RawIndex>,
+        index: Option<&'a Arc<RawIndex>>,
         span: &'a mut Span,
     ) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(async move {
@@ -671,7 +672,7 @@ impl RawTable {
     async fn source<'a>(
         &'a self,
         tx: Option<&'a mut Transaction>,
-        index: Option<&RawIndex>,
+        index: Option<&Arc<RawIndex>>,
         span: &Span,
     ) -> Result<Source<'a>, Error> {
         let mut source = self.unchecked_source(tx, index.is_some(), span).await?;

@@ -4,14 +4,13 @@
 //! the history retention period. Each correction is a transaction that reads the row and the index
 //! entry again.
 
-use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use futures::future::{BoxFuture, join_all};
-use kontiki_client::Transaction;
-use kontiki_types::lease::Ttl;
+use kontiki_client::{Transaction, copied};
 use kontiki_types::{Error, ErrorKind, ReadLevel, Row, Version};
 use tokio::time::Instant;
 
@@ -46,9 +45,9 @@ pub enum MismatchKind {
 }
 
 /// Like `Mismatch`, but with the undecoded keys under which the row and the index entry are stored.
-pub(super) struct RawMismatch {
-    pub(super) kind: MismatchKind,
-    pub(super) row_key: Bytes,
+struct RawMismatch {
+    kind: MismatchKind,
+    row_key: Bytes,
     /// The key of the index entry. Empty for `MismatchKind::Invalid`.
     entry_key: Bytes,
 }
@@ -57,14 +56,14 @@ pub(super) struct RawMismatch {
 /// the rows.
 struct Comparison<'a> {
     table: &'a RawTable,
-    index: &'a RawIndex,
+    index: &'a Arc<RawIndex>,
     entries: Span,
     rows: Span,
     snapshot: Option<(Version, Instant)>,
 }
 
 impl<'a> Comparison<'a> {
-    fn new(table: &'a RawTable, index: &'a RawIndex) -> Self {
+    fn new(table: &'a RawTable, index: &'a Arc<RawIndex>) -> Self {
         Self {
             table,
             index,
@@ -100,11 +99,10 @@ impl<'a> Comparison<'a> {
         let Some(page) = self.table.client.scan_pages(options).try_next().await? else {
             return Ok(None);
         };
-        let source = Source::Snapshot(&self.table.client, version);
         let found = if in_entries {
-            self.of_entries(source, page.rows).await?
+            self.of_entries(page.rows, version).await?
         } else {
-            self.of_rows(source, page.rows).await?
+            self.of_rows(page.rows, version).await?
         };
         let found = self.without_expiring(found).await?;
         let span = if in_entries { &mut self.entries } else { &mut self.rows };
@@ -126,20 +124,15 @@ impl<'a> Comparison<'a> {
                 MismatchKind::Stale => (&mismatch.entry_key, Duration::MAX),
                 _ => (&mismatch.row_key, LAST_MOMENTS),
             };
-            match client.ttl(key).await? {
-                None => {}
-                Some(Ttl::Remaining(left)) if left < soon => {}
-                Some(_) => lasting.push(mismatch),
+            if self.table.outlasts(key, soon).await? {
+                lasting.push(mismatch);
             }
         }
         Ok(lasting)
     }
 
-    async fn of_entries(
-        &self,
-        source: Source<'_>,
-        entries: Vec<Row>,
-    ) -> Result<Vec<RawMismatch>, Error> {
+    async fn of_entries(&self, entries: Vec<Row>, at: Version) -> Result<Vec<RawMismatch>, Error> {
+        let source = Source::Snapshot(&self.table.client, at);
         let stale = self.table.stale_entries(source, self.index, entries).await?;
         let mismatch = |entry: Row| RawMismatch {
             kind: MismatchKind::Stale,
@@ -149,42 +142,23 @@ impl<'a> Comparison<'a> {
         Ok(stale.into_iter().map(mismatch).collect())
     }
 
-    async fn of_rows(
-        &self,
-        mut source: Source<'_>,
-        rows: Vec<Row>,
-    ) -> Result<Vec<RawMismatch>, Error> {
+    async fn of_rows(&self, rows: Vec<Row>, at: Version) -> Result<Vec<RawMismatch>, Error> {
         let mut found = Vec::new();
-        let mut expected = VecDeque::new();
-        let mut taken = VecDeque::new();
-        for row in rows {
-            let mismatch =
-                |kind, entry_key| RawMismatch { kind, row_key: row.key.clone(), entry_key };
-            match self.table.storable_entries(self.index, &row.key, &row.value) {
-                Ok(keys) => expected.extend(
-                    keys.into_iter().map(|key| (key.clone(), mismatch(MismatchKind::Missing, key))),
-                ),
-                Err(_) => found.push(mismatch(MismatchKind::Invalid, Bytes::new())),
+        let mut expected = Vec::new();
+        for Row { key: row_key, value, .. } in rows {
+            match self.table.kept_entries([self.index], &row_key, &value) {
+                Ok(edits) => expected.extend(edits),
+                Err(_) => {
+                    let kind = MismatchKind::Invalid;
+                    found.push(RawMismatch { kind, row_key, entry_key: Bytes::new() });
+                }
             }
         }
 
-        let mut entries = Fetcher::new(expected);
-        while let Some((mismatch, entry)) = entries.next(&mut source).await? {
-            match entry.map(|entry| self.table.target(&entry)) {
-                Some(target) if target == mismatch.row_key => {}
-                Some(target) => taken.push_back((target, mismatch)),
-                None => found.push(mismatch),
-            }
-        }
-
-        let mut owners = Fetcher::new(taken);
-        while let Some((mut mismatch, owner)) = owners.next(&mut source).await? {
-            if owner
-                .is_some_and(|owner| self.table.confirms(self.index, &owner, &mismatch.entry_key))
-            {
-                mismatch.kind = MismatchKind::Duplicate;
-            }
-            found.push(mismatch);
+        let mut source = Source::Snapshot(&self.table.client, at);
+        for (edit, owner) in self.table.missing_entries(&mut source, expected, |_, _| true).await? {
+            let kind = owner.map_or(MismatchKind::Missing, |_| MismatchKind::Duplicate);
+            found.push(RawMismatch { kind, row_key: edit.row_key, entry_key: edit.entry_key });
         }
         Ok(found)
     }
@@ -224,10 +198,11 @@ impl RawTable {
         Ok(is_stale)
     }
 
+    /// Returns the kind of each mismatch, and the key of its row.
     pub(super) fn check<'a>(
         &'a self,
-        index: &'a RawIndex,
-    ) -> BoxFuture<'a, Result<Vec<RawMismatch>, Error>> {
+        index: &'a Arc<RawIndex>,
+    ) -> BoxFuture<'a, Result<Vec<(MismatchKind, Bytes)>, Error>> {
         Box::pin(async move {
             let mut comparison = Comparison::new(self, index);
             let mut found = Vec::new();
@@ -236,13 +211,8 @@ impl RawTable {
             {
                 // Copy the keys, because each original key would keep the buffer of its whole page
                 // alive.
-                found.extend(page.into_iter().map(|RawMismatch { kind, row_key, entry_key }| {
-                    RawMismatch {
-                        kind,
-                        row_key: row_key.to_vec().into(),
-                        entry_key: entry_key.to_vec().into(),
-                    }
-                }));
+                found
+                    .extend(page.iter().map(|mismatch| (mismatch.kind, copied(&mismatch.row_key))));
             }
             found.truncate(MISMATCHES_MAX);
             Ok(found)
@@ -250,7 +220,7 @@ impl RawTable {
     }
 
     /// Returns whether some row that can be indexed lacks an entry.
-    pub(super) async fn lacks_rows(&self, index: &RawIndex) -> Result<bool, Error> {
+    pub(super) async fn lacks_rows(&self, index: &Arc<RawIndex>) -> Result<bool, Error> {
         let mut comparison = Comparison::new(self, index);
         comparison.entries.limit = 0;
         while let Some(page) = comparison.next().await? {
@@ -261,7 +231,10 @@ impl RawTable {
         Ok(false)
     }
 
-    pub(super) fn rebuild<'a>(&'a self, index: &'a RawIndex) -> BoxFuture<'a, Result<u64, Error>> {
+    pub(super) fn rebuild<'a>(
+        &'a self,
+        index: &'a Arc<RawIndex>,
+    ) -> BoxFuture<'a, Result<u64, Error>> {
         Box::pin(async move {
             let mut comparison = Comparison::new(self, index);
             let mut corrected = 0;
@@ -320,7 +293,9 @@ impl RawTable {
         }
 
         let Some(row) = tx.get(row_key.clone()).await? else { return Ok(false) };
-        if !self.storable_entries(index, row_key, &row.value)?.contains(entry_key) {
+        let entries =
+            self.storable_entries(index, row_key, &*self.decode(index, row_key, &row.value)?)?;
+        if !entries.contains(entry_key) {
             return Ok(false);
         }
 

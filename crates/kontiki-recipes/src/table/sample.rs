@@ -4,12 +4,11 @@
 //! entries before it trusts one of them. It samples both ends of the table, and both ends of the
 //! index, where a renumbered enum shows. Only an upgrade compares all rows.
 
-use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, try_join_all};
-use kontiki_types::lease::Ttl;
 use kontiki_types::{Error, ReadLevel, Row};
 
 use super::layout::{RawIndex, RawTable, Span};
@@ -25,13 +24,17 @@ impl RawTable {
     /// unfinished index, it samples only rows that have been indexed.
     pub(super) fn agrees_with_sample<'a>(
         &'a self,
-        index: &'a RawIndex,
+        index: &'a Arc<RawIndex>,
         is_finished: bool,
     ) -> BoxFuture<'a, Result<bool, Error>> {
         Box::pin(self.compare_sample(index, is_finished))
     }
 
-    async fn compare_sample(&self, index: &RawIndex, is_finished: bool) -> Result<bool, Error> {
+    async fn compare_sample(
+        &self,
+        index: &Arc<RawIndex>,
+        is_finished: bool,
+    ) -> Result<bool, Error> {
         let version = self.snapshot_version(Bytes::from(&index.entries)).await?;
         let mut scans = Vec::new();
         for prefix in is_finished.then_some(&self.rows).into_iter().chain([&index.entries]) {
@@ -52,26 +55,17 @@ impl RawTable {
         }
 
         // A row that this version cannot index says nothing about its function.
-        let mut expected = VecDeque::new();
+        let mut expected = Vec::new();
         for row in &rows {
-            let keys = self.storable_entries(index, &row.key, &row.value).unwrap_or_default();
-            expected.extend(keys.into_iter().take(SAMPLE_KEYS).map(|key| (key, row.key.clone())));
+            let edits = self.kept_entries([index], &row.key, &row.value).unwrap_or_default();
+            expected.extend(edits.into_iter().take(SAMPLE_KEYS));
         }
 
-        let mut entries = Fetcher::new(expected);
-        while let Some((row_key, entry)) = entries.next(&mut source).await? {
-            let is_there = entry.is_some_and(|entry| self.target(&entry) == row_key);
-            if !is_there && self.will_last(&row_key).await? {
+        for (edit, _) in self.missing_entries(&mut source, expected, |_, _| false).await? {
+            if self.outlasts(&edit.row_key, EXPIRES_SOON).await? {
                 return Ok(false);
             }
         }
         Ok(true)
-    }
-
-    async fn will_last(&self, row_key: &Bytes) -> Result<bool, Error> {
-        Ok(match self.client.ttl(row_key).await? {
-            Some(Ttl::Remaining(left)) => left > EXPIRES_SOON,
-            ttl => ttl.is_some(),
-        })
     }
 }

@@ -123,7 +123,7 @@ impl RawTable {
     pub(super) async fn is_finished_in(
         &self,
         record: &Row,
-        index: &RawIndex,
+        index: &Arc<RawIndex>,
     ) -> Result<bool, Error> {
         // A transaction's own writes have no version yet.
         if record.version != Version::ZERO && index.finished_in.load(Relaxed) == record.version.0 {

@@ -416,29 +416,6 @@ impl Upgrade<'_> {
         Ok(Page { rows, next: resume.unwrap_or(end), version })
     }
 
-    /// Returns the new value of a row, and what that means for its entries. If `spares` is given,
-    /// it leaves out the entries that this record and the rehearsal prove to exist.
-    fn change_row(
-        &self,
-        row: &Row,
-        changed_until: &Bytes,
-        spares: Option<&Schema>,
-    ) -> Result<(Bytes, Vec<Edit>), Error> {
-        let value =
-            if row.key < changed_until { row.value.clone() } else { self.call.new_value(row)? };
-        let is_proven = |index: &RawIndex| {
-            row.version <= self.verdicts.at && spares.is_some_and(|it| self.is_exact(it, index))
-        };
-        if value == row.value {
-            let edits = self.table.kept_entries(row, |index| !is_proven(index))?;
-            return Ok((value, edits));
-        }
-
-        let mut edits = self.table.edits(&row.key, Some(&row.value), Some(&value))?;
-        edits.retain(|edit| edit.action != Action::Keep || !is_proven(&edit.index));
-        Ok((value, edits))
-    }
-
     /// Records an edit whose entry does not exist yet.
     fn note_missing(&self, schema: &Schema, edit: &Edit) {
         if edit.action == Action::Keep && schema.is_finished(&edit.index) {
@@ -458,8 +435,8 @@ impl Upgrade<'_> {
         let mut rewritten = 0;
         let keys: Vec<_> = page.into_iter().map(|row| row.key).collect();
         for row in tx.batch_get(keys).await?.into_iter().flatten() {
-            let (value, own_edits) = self.change_row(&row, changed_until, None)?;
-            edits.extend(own_edits);
+            let value = self.call.new_value(&row, changed_until)?;
+            edits.extend(self.call.edits(&row, &value, |_| false)?);
             version = version.max(row.version);
             if value != row.value {
                 tx.also(WriteBatch::new().put_keeping_ttl(row.key, value));

@@ -235,7 +235,7 @@ impl RawTable {
         schema.expiring |= starts_expiry;
 
         let (edits, is_complete) =
-            self.known_edits(key, old.as_ref().map(|row| &row.value), value.as_ref())?;
+            self.edits(key, old.as_ref().map(|row| &row.value), value.as_ref())?;
         let is_own_write = old.as_ref().is_some_and(|row| row.version == Version::ZERO);
         let mut edits = self.needed_edits(tx, &schema, edits, expiry, is_own_write).await?;
         if schema.expiring && edits.iter().any(|edit| edit.action != Action::Remove) {
@@ -308,7 +308,8 @@ impl RawTable {
             // A guess reads no unique entry, and so no owner, which might be its witness.
             if tx.is_guessing() && edit.index.is_unique {
                 if !is_new && edit.action != Action::Keep {
-                    tx.also(self.if_own(&edit));
+                    let pointer = self.pointer(&edit.row_key);
+                    tx.also(WriteBatch::new().if_value(&edit.entry_key, pointer));
                     needed.push(edit);
                     continue;
                 }

@@ -10,17 +10,15 @@
 //! **Invariant:** a cycle is written atomically, unless it exceeds the limits of a transaction.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::ops::Range;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use kontiki_client::Transaction;
 use kontiki_types::{Error, limits};
 
 use super::{Reversion, Wanted, is_of_row};
+use crate::table::entries::Edit;
 use crate::table::expiry::Expiry;
-use crate::table::layout::RawIndex;
-use crate::table::read::{Fetcher, Source, is_too_large};
+use crate::table::read::{Source, is_too_large};
 use crate::table::write::Unknown;
 
 /// The maximum number of moves in a transaction, and in one that keeps a cycle whole.
@@ -50,8 +48,7 @@ impl Reversion<'_> {
         let graph = self.graph().await?;
         let (moves, cuts) = order(&graph.needs, &graph.is_stuck);
 
-        let mut left: Vec<Range<usize>> = Vec::new();
-        left.extend((!moves.is_empty()).then_some(0..moves.len()));
+        let mut left = Vec::from_iter((!moves.is_empty()).then_some(0..moves.len()));
         while let Some(range) = left.pop() {
             let batch = &moves[range.clone()];
             let inner = &cuts[cuts.partition_point(|cut| *cut <= range.start)..];
@@ -90,41 +87,30 @@ impl Reversion<'_> {
     async fn graph(&mut self) -> Result<Graph, Error> {
         let table = self.table;
         let rows = std::mem::take(&mut self.blocked);
-        let mut claims = vec![Vec::new(); rows.len()];
-        let mut wanted = VecDeque::new();
-        for (number, row) in rows.iter().enumerate() {
-            for index in table.seal().iter().filter(|index| index.is_unique) {
-                for key in table.storable_entries(index, &row.key, &row.value)? {
-                    claims[number].push(key.clone());
-                    wanted.push_back((key, (number, Arc::clone(index))));
-                }
-            }
+        let mut claims = Vec::new();
+        let mut wanted = Vec::new();
+        for row in &rows {
+            let unique = table.seal().iter().filter(|index| index.is_unique);
+            let edits = table.kept_entries(unique, &row.key, &row.value)?;
+            claims.push(edits.iter().map(|edit| edit.entry_key.clone()).collect());
+            wanted.extend(edits);
         }
-
         let mut source = Source::Latest(&table.client);
-        let mut entries = Fetcher::new(wanted);
-        let mut taken = VecDeque::new();
-        while let Some(((number, index), entry)) = entries.next(&mut source).await? {
-            taken.extend(entry.map(|entry| (table.target(&entry), (number, index, entry.key))));
-        }
+        let missing = table.missing_entries(&mut source, wanted, |_, _| true).await?;
 
-        let numbers: BTreeMap<_, _> = rows.iter().map(|row| row.key.clone()).zip(0..).collect();
+        let numbers: BTreeMap<_, usize> = rows.iter().map(|row| &row.key).zip(0..).collect();
         let mut needs = vec![Vec::new(); rows.len()];
-        let mut waiters: Vec<Vec<(usize, Arc<RawIndex>)>> = vec![Vec::new(); rows.len()];
+        let mut waiters = vec![Vec::new(); rows.len()];
         let mut stuck = VecDeque::new();
-        let mut owners = Fetcher::new(taken);
-        while let Some(((number, index, entry_key), owner)) = owners.next(&mut source).await? {
-            let Some(owner) = owner.filter(|owner| table.confirms(&index, owner, &entry_key))
-            else {
-                continue;
-            };
-            match numbers.get(&owner.key).copied() {
-                Some(holder) if holder == number => {}
+        for (Edit { index, row_key, .. }, owner) in missing {
+            let Some(owner) = owner else { continue };
+            let number = numbers[&row_key];
+            match numbers.get(&owner).copied() {
                 Some(holder) => {
                     needs[number].push(holder);
                     waiters[holder].push((number, index));
                 }
-                None => stuck.push_back((number, index, owner.key)),
+                None => stuck.push_back((number, index, owner)),
             }
         }
 

@@ -5,7 +5,7 @@
 //! its new unique values are free. Any failure ends the pipeline, and leaves that page to the
 //! upgrade's transactions, which also name the cause.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use futures::future::try_join;
@@ -128,7 +128,12 @@ impl Upgrade<'_> {
                 break;
             }
 
-            let (value, edits) = self.change_row(&row, changed_until, Some(schema))?;
+            // The record and the rehearsal prove that some entries exist.
+            let is_rehearsed = row.version <= self.verdicts.at;
+            let value = self.call.new_value(&row, changed_until)?;
+            let edits = self
+                .call
+                .edits(&row, &value, |index| is_rehearsed && self.is_exact(schema, index))?;
             // A unique entry appears in a condition and in an operation.
             bytes +=
                 edits.iter().map(|edit| 2 * edit.entry_key.len() + row.key.len()).sum::<usize>();
@@ -147,16 +152,16 @@ impl Upgrade<'_> {
         let table = self.table;
         let mut batch = WriteBatch::new();
         let mut added = Vec::new();
-        let mut unknown = VecDeque::new();
+        let mut unknown = Vec::new();
         for edit in edits {
             match edit.action {
                 Action::Add => added.push(edit),
                 Action::Remove if !edit.index.is_unique => batch = batch.delete(edit.entry_key),
-                Action::Remove | Action::Keep => unknown.push_back((edit.entry_key.clone(), edit)),
+                Action::Remove | Action::Keep => unknown.push(edit),
             }
         }
 
-        let mut entries = Fetcher::new(unknown);
+        let mut entries = Fetcher::of_entries(unknown);
         while let Some((edit, entry)) = entries.next(&mut Source::Latest(&table.client)).await? {
             match (edit.action, table.is_own(&edit, entry.as_ref())) {
                 (Action::Remove, true) => batch = batch.delete(edit.entry_key),
@@ -171,11 +176,14 @@ impl Upgrade<'_> {
         // Conditions see only the state before the write, so they would miss a duplicate within the
         // page.
         let mut claimed = BTreeSet::new();
-        for edit in added {
-            if edit.index.is_unique && !claimed.insert(edit.entry_key.clone()) {
-                return Err(unsuitable("two rows have the same unique value"));
+        for Edit { index, row_key, entry_key, .. } in added {
+            if index.is_unique {
+                if !claimed.insert(entry_key.clone()) {
+                    return Err(unsuitable("two rows have the same unique value"));
+                }
+                batch = batch.if_absent(&entry_key);
             }
-            batch = table.add_if_free(batch, edit);
+            batch = batch.put(entry_key, table.pointer(&row_key));
         }
         Ok(batch)
     }

@@ -1,4 +1,4 @@
-//! What the function and the options of an upgrade mean for the value of one row.
+//! What the function and the options of an upgrade mean for one row.
 
 use std::sync::Arc;
 
@@ -6,7 +6,8 @@ use bytes::Bytes;
 use kontiki_types::{Error, Row, limits};
 
 use crate::schema_error::SchemaError;
-use crate::table::layout::RawTable;
+use crate::table::entries::{Action, Edit};
+use crate::table::layout::{RawIndex, RawTable};
 use crate::unknown_fields;
 
 /// Passes a stored row through the table's type and the application's function.
@@ -26,8 +27,13 @@ pub(super) struct Plan<'a> {
 
 impl Plan<'_> {
     /// Returns the value to store. Like a put, it keeps all unknown content that is not to be
-    /// removed, including any that was written after the rehearsal.
-    pub(super) fn new_value(&self, row: &Row) -> Result<Bytes, Error> {
+    /// removed, including any that was written after the rehearsal. The rows before
+    /// `changed_until` have their new values already.
+    pub(super) fn new_value(&self, row: &Row, changed_until: &Bytes) -> Result<Bytes, Error> {
+        if row.key < changed_until {
+            return Ok(row.value.clone());
+        }
+
         let mut value = (self.change)(row)?;
         if let Some(recode) = self.table.recode.filter(|_| value != row.value) {
             let merged = unknown_fields::keep_except(&row.value, &value, recode, &self.removed)
@@ -45,6 +51,24 @@ impl Plan<'_> {
             return Err(self.table.invalid(&row.key, &why));
         }
         Ok(value)
+    }
+
+    /// Returns what a new value means for the entries of a row. It leaves out those that stay in an
+    /// index for which `is_proven` holds.
+    pub(super) fn edits(
+        &self,
+        row: &Row,
+        value: &Bytes,
+        is_proven: impl Fn(&RawIndex) -> bool,
+    ) -> Result<Vec<Edit>, Error> {
+        if *value == row.value {
+            let unproven = self.table.seal().iter().filter(|index| !is_proven(index));
+            return self.table.kept_entries(unproven, &row.key, value);
+        }
+
+        let (mut edits, _) = self.table.edits(&row.key, Some(&row.value), Some(value))?;
+        edits.retain(|edit| edit.action != Action::Keep || !is_proven(&edit.index));
+        Ok(edits)
     }
 
     /// Fails if a row has content that neither the type nor the call names. It may be meant to go,

@@ -4,7 +4,7 @@
 //! hashes are equal. A finished index is compared with the rows through one sum of hashes on each
 //! side, so its entries are only scanned, and never looked up.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher as _};
 
 use bytes::Bytes;
@@ -20,7 +20,7 @@ use crate::calls::RETRY_AFTER;
 use crate::table::bulk::reworded;
 use crate::table::entries::{Action, Edit};
 use crate::table::layout::{RawIndex, Span};
-use crate::table::read::{Fetcher, Source};
+use crate::table::read::Source;
 
 /// The maximum number of errors in a result, and in the message of a failed upgrade.
 const ERRORS_MAX: usize = 1000;
@@ -200,16 +200,12 @@ impl<'a> Pass<'a> {
 
     fn try_row(&self, row: &Row) -> Tried {
         let Self { plan, changed_until, is_new, sums, .. } = self;
-        let value = if row.key < changed_until { row.value.clone() } else { plan.new_value(row)? };
+        let value = plan.new_value(row, changed_until)?;
         if *is_new {
             plan.check_named(row)?;
         }
 
-        let edits = if value == row.value {
-            plan.table.kept_entries(row, |_| true)?
-        } else {
-            plan.table.edits(&row.key, Some(&row.value), Some(&value))?
-        };
+        let edits = plan.edits(row, &value, |_| false)?;
         // One write holds these entries, so they must fit even if the row is an old and large one.
         let is_written =
             |edit: &&Edit| edit.action != Action::Keep || !sums.contains_key(&edit.index.name);
@@ -226,34 +222,16 @@ impl<'a> Pass<'a> {
         version: Version,
     ) -> Result<(), Error> {
         let table = self.plan.table;
+        let edits = tried.iter().flatten().flat_map(|(_, edits)| edits);
+        let added = edits.filter(|edit| edit.index.is_unique && edit.action == Action::Add);
+        let added = added.cloned().collect();
+
         let mut source = Source::Snapshot(&table.client, version);
-        let mut wanted = VecDeque::new();
-        for (position, tried) in tried.iter().enumerate() {
-            let edits = tried.iter().flat_map(|(_, edits)| edits);
-            let added = edits.filter(|edit| edit.index.is_unique && edit.action == Action::Add);
-            wanted.extend(added.map(|edit| (edit.entry_key.clone(), (position, edit))));
-        }
-
-        let mut entries = Fetcher::new(wanted);
-        let mut taken = VecDeque::new();
-        while let Some(((position, edit), entry)) = entries.next(&mut source).await? {
-            let owner = entry.map(|entry| table.target(&entry));
-            let later = owner.filter(|owner| *owner > rows[position].key);
-            taken.extend(later.map(|owner| (owner, (position, edit))));
-        }
-
-        let mut owners = Fetcher::new(taken);
-        let mut blocked = Vec::new();
-        while let Some(((position, edit), owner)) = owners.next(&mut source).await? {
-            let owner = owner.filter(|owner| table.confirms(&edit.index, owner, &edit.entry_key));
-            blocked.extend(owner.map(|owner| {
-                (position, table.duplicate(&edit.index, &rows[position].key, &owner.key))
-            }));
-        }
-
-        drop((entries, owners));
-        for (position, error) in blocked {
-            tried[position] = Err(error);
+        let is_later = |edit: &Edit, owner: &Bytes| *owner > edit.row_key;
+        for (edit, owner) in table.missing_entries(&mut source, added, is_later).await? {
+            let Some(owner) = owner else { continue };
+            let position = rows.partition_point(|row| row.key < edit.row_key);
+            tried[position] = Err(table.duplicate(&edit.index, &edit.row_key, &owner));
         }
         Ok(())
     }
