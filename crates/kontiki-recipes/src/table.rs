@@ -23,8 +23,8 @@
 //!   write    changes a row together with its index entries
 //!   oversized  limits the entries of a row, so that it can be deleted
 //!   entries  the changes of index entries, and uniqueness
-//!   keys     the keys of a query, and the rows that it skips
-//!   read     reads ranges of rows, directly or through an index
+//!   select   finds the rows of a query, their keys or their number
+//!   read     reads rows, by key or through an index
 //!   sample   notices that an index has another function
 //!   schema   which versions may write, and which indexes are finished
 //!   layout   the keys of rows and index entries
@@ -54,7 +54,6 @@ mod hints;
 mod index;
 mod insert;
 mod key_like;
-mod keys;
 mod layout;
 mod lifetimes;
 mod mirror;
@@ -65,6 +64,7 @@ mod repair;
 mod revert;
 mod sample;
 mod schema;
+mod select;
 pub(crate) mod stored_key;
 mod upgrade;
 pub(crate) mod view;

@@ -1,60 +1,51 @@
 //! Deletes several rows inside one transaction.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use kontiki_client::Transaction;
 use kontiki_types::{Error, ErrorKind, Reject, limits};
 
-use super::layout::{RawIndex, RawTable, Span};
+use super::layout::{Boxed, RawTable};
 use super::schema::Admitted;
+use super::select::RawQuery;
 
 const KEYS_MAX: usize = limits::WRITE_RAISED_OPS_MAX;
 
-impl RawTable {
-    /// Deletes the rows of a query, and returns their number.
-    pub(super) fn delete_all_in<'a>(
-        self: &'a Arc<Self>,
-        tx: &'a mut Transaction,
-        index: Option<&'a Arc<RawIndex>>,
-        mut selection: Span,
-    ) -> BoxFuture<'a, Result<u64, Error>> {
+impl RawQuery {
+    /// Deletes the selected rows, and returns their number.
+    pub(super) fn delete_in(mut self, tx: &mut Transaction) -> Boxed<'_, u64> {
         Box::pin(async move {
-            self.check_namespace(tx)?;
-            self.spare_none(Some(tx), index, &mut selection).await?;
-            selection.limit = selection.limit.min(KEYS_MAX as u64 + 1);
+            self.table.check_namespace(tx)?;
+            self.spare_none(Some(tx)).await?;
+            self.span.limit = self.span.limit.min(KEYS_MAX as u64 + 1);
 
-            let rows = self.rows_to_delete(tx, index, selection).await?;
+            let rows = self.doomed(tx).await?;
             if !rows.is_empty() {
-                let admitted = self.admit(tx, self.writer_version()?).await?;
-                self.delete_rows_in(tx, &admitted, &rows).await?;
+                let admitted = self.table.admit(tx, self.table.writer_version()?).await?;
+                self.table.delete_rows_in(tx, &admitted, &rows).await?;
             }
             Ok(rows.len() as u64)
         })
     }
 
     /// Returns the keys of the selected rows, and their values if the table has indexes.
-    async fn rows_to_delete(
-        self: &Arc<Self>,
-        tx: &mut Transaction,
-        index: Option<&Arc<RawIndex>>,
-        selection: Span,
-    ) -> Result<BTreeMap<Bytes, Bytes>, Error> {
-        if self.seal().is_empty() {
-            let keys = self.keys(Some(tx), None, selection).await?;
+    async fn doomed(&self, tx: &mut Transaction) -> Result<BTreeMap<Bytes, Bytes>, Error> {
+        if self.table.seal().is_empty() {
+            let keys = self.keys(Some(tx)).await?;
             return Ok(keys.into_iter().map(|key| (key, Bytes::new())).collect());
         }
 
-        let rows = Arc::clone(self).fetch(Some(tx), index.cloned(), selection.clone()).await?;
-        if let Some(index) = index {
+        let rows = self.fetch(Some(tx)).await?;
+        if let Some(index) = &self.index {
             // A lookup also returns the rows that it cannot check.
-            rows.iter().try_for_each(|row| self.entries_of(index, row).map(drop))?;
+            rows.iter().try_for_each(|row| self.table.entries_of(index, row).map(drop))?;
         }
         Ok(rows.into_iter().map(|row| (row.key, row.value)).collect())
     }
+}
 
+impl RawTable {
     /// Deletes rows that the transaction has read, with their entries. Returns the keys of the
     /// unique ones. After an error, the transaction's writes are unchanged.
     pub(super) async fn delete_rows_in(

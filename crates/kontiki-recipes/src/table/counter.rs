@@ -6,14 +6,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use kontiki_client::{Key, Transaction, WriteBatch};
 use kontiki_types::counter::{self, Increment};
 use kontiki_types::{Error, ErrorKind, OpResult};
 
 use super::codec::Typed;
 use super::expiry::Expiry;
-use super::layout::RawTable;
+use super::layout::{Boxed, RawTable};
 use super::schema::Permit;
 use super::witness::Witness;
 
@@ -85,7 +84,7 @@ impl RawTable {
         tx: &'a mut Transaction,
         key: Bytes,
         increment: Increment,
-    ) -> BoxFuture<'a, Result<(), Error>> {
+    ) -> Boxed<'a, ()> {
         Box::pin(async move {
             self.admit_blind_write(tx, &key).await?;
             tx.also(WriteBatch::new().add(key, increment));
@@ -95,11 +94,7 @@ impl RawTable {
 
     /// Returns the new value, or `None` if the record keeps changing. This is no transaction,
     /// because a commit does not return the results of its operations.
-    fn add_blindly<'a>(
-        &'a self,
-        key: &'a Bytes,
-        increment: Increment,
-    ) -> BoxFuture<'a, Result<Option<i64>, Error>> {
+    fn add_blindly<'a>(&'a self, key: &'a Bytes, increment: Increment) -> Boxed<'a, Option<i64>> {
         Box::pin(async move {
             let if_record = |version| WriteBatch::new().if_version(&self.schema_key, version);
             if let Some(Permit { record, witness }) = self.permit(key) {

@@ -56,9 +56,7 @@ impl Cursor {
         }
 
         let limit = query.limit.saturating_sub(self.rows);
-        let mut rest = Span { limit, skip: 0, ..query.clone() };
-        rest.skip_through(&last);
-        Ok(rest)
+        Ok(Span { limit, skip: 0, ..query.rest_after(&last) })
     }
 
     fn decode(text: &str) -> Option<Self> {

@@ -7,20 +7,18 @@
 //! selects.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use bytes::Bytes;
-use futures::future::BoxFuture;
-use futures::{FutureExt as _, StreamExt as _, stream};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
 use kontiki_client::Transaction;
 use kontiki_client::toolkit::TransactionExt as _;
-use kontiki_types::{Error, ErrorKind, ReadLevel, Row, Version, key};
+use kontiki_types::{Error, ErrorKind, Row, Version, key};
 use parking_lot::Mutex;
 
 use super::bulk::after_rows;
-use super::layout::{RawIndex, RawTable, Span};
-use super::read::is_too_large;
+use super::layout::{Boxed, Span};
+use super::read::{Source, is_too_large};
+use super::select::{Found, RawQuery};
 
 /// The maximum number of rows in a transaction. It shrinks after a conflict, or if the rows exceed
 /// a limit of transactions.
@@ -34,14 +32,6 @@ const PAGE_KEYS_MAX: usize = ROUND_BATCHES * BATCH_ROWS_MAX;
 /// The maximum number of scans of an index. A further one follows each that outlasts its snapshot.
 const SCANS_MAX: usize = 8;
 
-/// A row that the scan has found.
-#[derive(Clone)]
-struct Found {
-    row_key: Bytes,
-    /// The key of the index entry, or that of the row again.
-    at: Bytes,
-}
-
 /// The outcome of some concurrent batches.
 #[derive(Default)]
 struct Round {
@@ -53,10 +43,8 @@ struct Round {
     error: Option<Error>,
 }
 
-struct Deletion<'a> {
-    table: &'a RawTable,
-    index: Option<&'a Arc<RawIndex>>,
-    selection: Span,
+struct Deletion {
+    query: RawQuery,
     /// The version at which the index is scanned.
     snapshot: Option<Version>,
     /// Whether an earlier snapshot of this scan has expired.
@@ -70,32 +58,57 @@ struct Deletion<'a> {
     undecodable: Mutex<Option<Error>>,
 }
 
-impl RawTable {
-    /// Deletes the rows in `selection`, or those that its index entries point to. Returns their
-    /// number.
-    pub(super) fn delete_all<'a>(
-        &'a self,
-        index: Option<&'a Arc<RawIndex>>,
-        selection: Span,
-    ) -> BoxFuture<'a, Result<u64, Error>> {
-        let undecodable = Mutex::new(None);
-        Deletion {
-            table: self,
-            index,
-            selection,
-            snapshot: None,
-            has_moved: false,
-            batch_rows: BATCH_ROWS_MAX,
-            deleted: 0,
-            kept: BTreeSet::new(),
-            undecodable,
+impl RawQuery {
+    /// Deletes the selected rows, and returns their number.
+    pub(super) fn delete(mut self) -> Boxed<'static, u64> {
+        Box::pin(async move {
+            self.spare_none(None).await?;
+            if self.span.skip > 0 {
+                let rest = self.skip(&mut self.source(None).await?).await?;
+                self = rest;
+            }
+
+            let deletion = Deletion {
+                query: self,
+                snapshot: None,
+                has_moved: false,
+                batch_rows: BATCH_ROWS_MAX,
+                deleted: 0,
+                kept: BTreeSet::new(),
+                undecodable: Mutex::new(None),
+            };
+            deletion.run().await
+        })
+    }
+
+    /// Fails if a query that has only an end selects a `None`. Otherwise it narrows the query, so
+    /// that it selects no later one either.
+    pub(super) async fn spare_none(&mut self, tx: Option<&mut Transaction>) -> Result<(), Error> {
+        let (first, last) = self.prefix().range();
+        let nones = Span::prefix(&self.prefix().with(None::<()>));
+        let Self { table, index, span } = self;
+        if span.start != first || span.end == last || span.end <= nones.end {
+            return Ok(());
         }
-        .run()
-        .boxed()
+
+        let mut source = tx.map_or(Source::Latest(&table.client), Source::Transaction);
+        if source.is_vacant(nones.options()).await? {
+            span.start = nones.end;
+            return Ok(());
+        }
+        let place =
+            index.as_ref().map_or("its key".into(), |it| format!("the index `{}`", it.name));
+        let why = format!(
+            "the range has no start, so it would also delete the rows of the table `{}` that have \
+             `None` in {place}; start it at the lowest `Some` value, or at `None` to delete those \
+             too",
+            table.name
+        );
+        Err(Error::new(ErrorKind::Invalid, why))
     }
 }
 
-impl Deletion<'_> {
+impl Deletion {
     async fn run(mut self) -> Result<u64, Error> {
         let mut ended = Ok(());
         for _ in 0..SCANS_MAX {
@@ -109,16 +122,19 @@ impl Deletion<'_> {
         error.map_or(Ok(self.deleted), |error| Err(after_rows(error, self.deleted, "deleted")))
     }
 
+    fn source(&self) -> Source<'_> {
+        Source::new(&self.query.table.client, self.snapshot)
+    }
+
     async fn take_snapshot(&mut self) -> Result<(), Error> {
-        if let Some(index) = self.index {
-            self.snapshot = Some(self.table.index_version(index, &self.selection).await?);
-        }
-        Ok(())
+        self.snapshot = self.query.snapshot().await?;
+        let RawQuery { table, index: Some(index), .. } = &self.query else { return Ok(()) };
+        table.check_finished(&mut self.source(), index).await.map(drop)
     }
 
     async fn scan_and_delete(&mut self) -> Result<(), Error> {
         self.take_snapshot().await?;
-        let mut unread = self.selection.clone();
+        let mut unread = self.query.span.clone();
         let mut is_bounded = false;
         while self.wanted() > 0 && !unread.is_empty() {
             let page_keys = self.wanted().min(PAGE_KEYS_MAX as u64);
@@ -129,14 +145,7 @@ impl Deletion<'_> {
                 is_bounded = true;
             }
 
-            let table = self.table;
-            let row_key = |found: &Row| {
-                if self.index.is_some() { table.target(found) } else { found.key.clone() }
-            };
-            let found: Vec<_> = page
-                .into_iter()
-                .map(|found| Found { row_key: row_key(&found), at: found.key })
-                .collect();
+            let found = page.into_iter().map(|scanned| self.query.found(scanned)).collect();
             self.delete_page(found).await?;
         }
         Ok(())
@@ -144,23 +153,20 @@ impl Deletion<'_> {
 
     /// Returns the number of rows that the query's limit still allows.
     fn wanted(&self) -> u64 {
-        self.selection.limit - self.deleted - self.kept.len() as u64
+        self.query.span.limit - self.deleted - self.kept.len() as u64
     }
 
     async fn scan(&mut self, span: &Span, limit: u64) -> Result<Vec<Row>, Error> {
-        let client = &self.table.client;
         let options = span.options().limit(limit);
-        let Some(version) = self.snapshot else {
-            return client.scan(options.keys_only()).fetch().await;
-        };
-
-        match client.scan(options.clone().level(ReadLevel::Snapshot(version))).fetch().await {
-            Err(error) if error.kind() == ErrorKind::Version => self.has_moved = true,
+        let options = if self.query.index.is_some() { options } else { options.keys_only() };
+        match self.source().scan(options.clone()).await {
+            Err(error) if error.kind() == ErrorKind::Version && self.snapshot.is_some() => {}
             page => return page,
         }
+
+        self.has_moved = true;
         self.take_snapshot().await?;
-        let level = self.snapshot.map_or(ReadLevel::Linearizable, ReadLevel::Snapshot);
-        client.scan(options.level(level)).fetch().await
+        self.source().scan(options).await
     }
 
     /// Narrows a span to the keys that exist now. The deletion could otherwise follow a faster
@@ -195,22 +201,20 @@ impl Deletion<'_> {
     }
 
     async fn round(&self, keys: &[Found]) -> Round {
-        // After an error, the batches under way must still be counted, but no further one starts.
-        let has_failed = &AtomicBool::new(false);
-        let mut batches = Vec::new();
-        for batch in keys.chunks(self.batch_rows) {
-            let delete = async move {
-                if has_failed.load(Relaxed) {
-                    return (batch, Ok((0, Vec::new())));
-                }
-                (batch, self.delete_batch(batch).await)
-            };
-            batches.push(delete.boxed());
-        }
-
         let mut round = Round::default();
-        let mut results = stream::iter(batches).buffer_unordered(IN_FLIGHT_MAX);
-        while let Some((batch, result)) = results.next().await {
+        let mut batches = keys.chunks(self.batch_rows);
+        let mut running = FuturesUnordered::new();
+        loop {
+            // After an error, the batches under way must still be counted, but no further one
+            // starts.
+            while running.len() < IN_FLIGHT_MAX
+                && round.error.is_none()
+                && let Some(batch) = batches.next()
+            {
+                running.push(async move { (batch, self.delete_batch(batch).await) }.boxed());
+            }
+
+            let Some((batch, result)) = running.next().await else { return round };
             match result {
                 Ok((deleted, kept)) => {
                     round.deleted += deleted;
@@ -223,21 +227,19 @@ impl Deletion<'_> {
                     round.failed.extend_from_slice(batch);
                 }
                 Err(error) => {
-                    has_failed.store(true, Relaxed);
-                    round.error.get_or_insert(self.table.at_row(&batch[0].row_key, error));
+                    round.error.get_or_insert(self.query.table.at_row(&batch[0].row_key, error));
                 }
             }
         }
-        round
     }
 
     /// Deletes rows atomically, and returns their number and the keys of undecodable ones. A
     /// conflict of several rows is returned instead of retried, so that the next batch can be
     /// smaller.
     async fn delete_batch(&self, keys: &[Found]) -> Result<(u64, Vec<Vec<u8>>), Error> {
-        let version = self.table.writer_version()?;
+        let version = self.query.table.writer_version()?;
         let first_run = Mutex::new(Some(()));
-        let deleted = self.table.client.transact(async |tx| {
+        let deleted = self.query.table.client.transact(async |tx| {
             if first_run.lock().take().is_none() && keys.len() > 1 {
                 return Err(Error::new(
                     ErrorKind::Conflict,
@@ -249,7 +251,8 @@ impl Deletion<'_> {
         match (deleted.await, keys) {
             (Err(error), [found]) if is_too_large(&error) => {
                 let is_selected = |row: &Row| matches!(self.is_selected(row, found), Ok(true));
-                let deleted = self.table.delete_oversized(&found.row_key, &is_selected).await?;
+                let deleted =
+                    self.query.table.delete_oversized(&found.row_key, &is_selected).await?;
                 Ok((deleted.into(), Vec::new()))
             }
             (deleted, _) => deleted,
@@ -258,8 +261,8 @@ impl Deletion<'_> {
 
     /// A row that has changed since the snapshot is selected wherever its entry now lies.
     fn is_selected(&self, row: &Row, found: &Found) -> Result<bool, Error> {
-        let Some(index) = self.index else { return Ok(true) };
-        let at = self.table.entries_of(index, row)?.found_at(&self.selection);
+        let Some(index) = &self.query.index else { return Ok(true) };
+        let at = self.query.table.entries_of(index, row)?.found_at(&self.query.span);
         Ok(at.is_some_and(|at| at == found.at || Some(row.version) > self.snapshot))
     }
 
@@ -269,7 +272,7 @@ impl Deletion<'_> {
         version: u32,
         found: &[Found],
     ) -> Result<(u64, Vec<Vec<u8>>), Error> {
-        let table = self.table;
+        let table = &self.query.table;
         let keys: Vec<_> = found.iter().map(|found| found.row_key.clone()).collect();
         let rows = tx.batch_get(keys.iter().chain([&table.schema_key])).await?;
         let admitted = table.admit(tx, version).await?;

@@ -8,7 +8,7 @@
 //! input.
 
 use bytes::Bytes;
-use futures::future::{BoxFuture, join};
+use futures::future::join;
 use kontiki_client::toolkit::{TransactionExt as _, transact_guessing};
 use kontiki_client::{ScanOptions, Transaction};
 use kontiki_types::{Error, ErrorKind, Version, key, limits};
@@ -16,7 +16,7 @@ use kontiki_types::{Error, ErrorKind, Version, key, limits};
 use super::bulk::after_rows;
 use super::entries::Edit;
 use super::hints::check_not_guessing;
-use super::layout::RawTable;
+use super::layout::{Boxed, RawTable};
 use super::read::is_too_large;
 
 /// The limits of a batch's rows and index entries, unless it has only one row. Other writes to the
@@ -117,7 +117,7 @@ struct Insertion<'a> {
 
 impl RawTable {
     /// Returns the number of rows that it has inserted.
-    pub(super) fn insert_many<'a>(&'a self, input: Input<'a>) -> BoxFuture<'a, Result<u64, Error>> {
+    pub(super) fn insert_many<'a>(&'a self, input: Input<'a>) -> Boxed<'a, u64> {
         Box::pin(async move {
             let mut insertion = Insertion { table: self, rows_max: BATCH_KEYS_MAX, inserted: 0 };
             match insertion.run(Batches { table: self, input, held: None }).await {

@@ -20,6 +20,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use kontiki_client::{Client, Key, ScanOptions, Transaction, WatchOptions};
 use kontiki_types::{Error, ErrorKind, Reject, Row, key, limits};
 use parking_lot::Mutex;
@@ -30,6 +31,9 @@ use super::witness::Witnesses;
 use crate::calls::NAME_BYTES_MAX;
 use crate::panics;
 use crate::unknown_fields::Recode;
+
+/// A future that generic code awaits. The box keeps its code out of the caller's crate.
+pub(super) type Boxed<'a, T> = BoxFuture<'a, Result<T, Error>>;
 
 /// Formats the typed key of a row, given the prefix of all rows and the stored key.
 type FormatKey = fn(&Key, &[u8]) -> Result<String, Error>;
@@ -396,10 +400,11 @@ pub(super) struct Span {
     pub(super) end: Bytes,
     pub(super) reverse: bool,
     pub(super) limit: u64,
-    /// The number of rows to leave out before `limit` counts. `RawTable::skip_in` turns it into a
+    /// The number of rows to leave out before `limit` counts. `RawQuery::skip` turns it into a
     /// position.
     pub(super) skip: u64,
-    /// The keys before that position. A row that has an index entry there is not selected.
+    /// The keys before that position, or before a cursor. A row that has an index entry there is
+    /// not selected.
     pub(super) skipped: Range<Bytes>,
     /// Whether the keys are index entries of which a row may have several.
     pub(super) may_repeat_rows: bool,
@@ -448,12 +453,24 @@ impl Span {
     }
 
     /// Narrows the span to the keys that come after `last` in its scan direction.
-    pub(super) fn skip_through(&mut self, last: &Bytes) {
+    fn skip_through(&mut self, last: &Bytes) {
         if self.reverse {
             self.end = last.clone();
         } else {
             self.start = key::successor(last);
         }
+    }
+
+    /// Returns the part of the span that selects the rows which come after the key `last`.
+    pub(super) fn rest_after(&self, last: &Bytes) -> Self {
+        let mut rest = self.clone();
+        rest.skip_through(last);
+        rest.skipped = if self.reverse {
+            rest.end.clone()..self.end.clone()
+        } else {
+            self.start.clone()..rest.start.clone()
+        };
+        rest
     }
 
     /// Narrows the span to what is left after a scan with a limit of `wanted` has returned `page`.

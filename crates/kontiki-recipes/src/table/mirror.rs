@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
-use futures::future::BoxFuture;
 use kontiki_client::admin::ChangesOptions;
 use kontiki_client::{EncodeKey, Update, Watch};
 use kontiki_types::{Error, ErrorKind, Token, Version};
@@ -17,7 +16,7 @@ use tokio::time::Instant;
 
 use super::codec::Typed;
 use super::key_like::{KeyLike, PrefixLike, RangeLike};
-use super::layout::{RawTable, Span};
+use super::layout::{Boxed, RawTable, Span};
 use crate::mirror::{Rows, apply, back_off, next_update};
 
 /// The most changes that `wait_for` reads in one call, only to learn their versions.
@@ -117,7 +116,7 @@ impl<K: EncodeKey, V: 'static> TableMirror<K, V> {
 
     /// Waits until the copy has the table's changes up to a version. Without a change, the watch
     /// would report that version only with its next periodic update.
-    fn await_changes(&self, version: Version) -> BoxFuture<'static, Result<(), Error>> {
+    fn await_changes(&self, version: Version) -> Boxed<'static, ()> {
         let table = Arc::clone(&self.table.raw);
         let mut reached = self.reached.clone();
         Box::pin(async move {
@@ -217,7 +216,7 @@ impl State {
 fn start(
     table: &RawTable,
     progress: watch::Sender<Version>,
-) -> BoxFuture<'static, Result<watch::Receiver<State>, Error>> {
+) -> Boxed<'static, watch::Receiver<State>> {
     let client = table.client.clone();
     let options = table.watch_options().in_order_or_reload();
     let mut changes = client.watch(options.clone());

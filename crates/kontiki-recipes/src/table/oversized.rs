@@ -2,12 +2,11 @@
 //! row that no single write can hold.
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use kontiki_client::Transaction;
 use kontiki_types::{Error, Row, limits};
 
 use super::entries::{Action, Edit};
-use super::layout::RawTable;
+use super::layout::{Boxed, RawTable};
 
 /// The maximum number of entries of a row, in all indexes together. One write can delete them.
 const ENTRIES_MAX: usize = 8000;
@@ -68,7 +67,7 @@ impl RawTable {
         &'a self,
         key: &'a Bytes,
         is_selected: &'a (dyn Fn(&Row) -> bool + Sync),
-    ) -> BoxFuture<'a, Result<bool, Error>> {
+    ) -> Boxed<'a, bool> {
         Box::pin(async move {
             let deleted = self.client.transact(async |tx| {
                 self.admit(tx, self.writer_version()?).await?;

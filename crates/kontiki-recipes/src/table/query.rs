@@ -1,13 +1,11 @@
 //! Typed ranges of a table or an index, and the stream of their rows.
 
-use std::any::Any;
 use std::fmt;
 use std::marker::PhantomData;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
 use kontiki_client::{Key, Transaction};
@@ -18,6 +16,7 @@ use super::codec::Typed;
 use super::cursor::Cursor;
 use super::key_like::KeyLike;
 use super::layout::{RawIndex, Span};
+use super::select::RawQuery;
 
 /// Marks a [`Query`] of a table.
 #[derive(Debug)]
@@ -54,9 +53,8 @@ pub struct Page<K, V> {
 #[must_use = "a query does nothing until a method such as `fetch`, `count` or `delete` is called"]
 pub struct Query<K, V, Order = ByKey> {
     table: Arc<Typed<K, V>>,
-    index: Option<Arc<RawIndex>>,
-    span: Span,
-    /// The position from `Query::after`. It is applied to `span` only when the query runs, because
+    raw: RawQuery,
+    /// The position from `Query::after`. It is applied to `raw` only when the query runs, because
     /// its effect depends on the direction.
     after: Option<Key>,
     order: PhantomData<Order>,
@@ -64,48 +62,38 @@ pub struct Query<K, V, Order = ByKey> {
 
 impl<K, V, Order> Clone for Query<K, V, Order> {
     fn clone(&self) -> Self {
-        Self {
-            table: Arc::clone(&self.table),
-            index: self.index.clone(),
-            span: self.span.clone(),
-            after: self.after.clone(),
-            order: PhantomData,
-        }
+        let table = Arc::clone(&self.table);
+        Self { table, raw: self.raw.clone(), after: self.after.clone(), order: PhantomData }
     }
 }
 
 impl<K, V> From<Query<K, V, ByKey>> for Query<K, V, ByIndex> {
-    fn from(Query { table, index, span, after, .. }: Query<K, V, ByKey>) -> Self {
-        Self { table, index, span, after, order: PhantomData }
+    fn from(Query { table, raw, after, .. }: Query<K, V, ByKey>) -> Self {
+        Self { table, raw, after, order: PhantomData }
     }
 }
 
 impl<K, V, Order> fmt::Debug for Query<K, V, Order> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Query").field(&self.span).finish()
+        f.debug_tuple("Query").field(&self.raw.span).finish()
     }
 }
 
 impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
     pub(super) fn new(table: &Arc<Typed<K, V>>, index: Option<&Arc<RawIndex>>, span: Span) -> Self {
-        Self {
-            table: Arc::clone(table),
-            index: index.cloned(),
-            span,
-            after: None,
-            order: PhantomData,
-        }
+        let raw = RawQuery { table: Arc::clone(&table.reader), index: index.cloned(), span };
+        Self { table: Arc::clone(table), raw, after: None, order: PhantomData }
     }
 
     /// Returns the rows in descending order.
     pub fn reverse(mut self) -> Self {
-        self.span.reverse = true;
+        self.raw.span.reverse = true;
         self
     }
 
     /// Returns at most this many rows.
     pub fn limit(mut self, rows: u64) -> Self {
-        self.span.limit = rows;
+        self.raw.span.limit = rows;
         self
     }
 
@@ -114,7 +102,7 @@ impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
     /// a long list.
     #[doc(alias = "offset")]
     pub fn skip(mut self, rows: u64) -> Self {
-        self.span.skip = rows;
+        self.raw.span.skip = rows;
         self
     }
 
@@ -136,34 +124,29 @@ impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
     #[doc(alias = "paginate")]
     pub async fn page(self, rows: u64, cursor: Option<Cursor>) -> Result<Page<K, V>, Error> {
         if rows == 0 {
-            return Err(
-                Reject::invalid("a page of 0 rows would never advance; ask for 1 or more").into()
-            );
+            let why = "a page of 0 rows would never advance; ask for 1 or more";
+            return Err(Reject::invalid(why).into());
         }
-        let selection = self.selection();
-        let prefix = self.index.as_ref().map_or(&self.table.raw.rows, |index| &index.entries);
-        let mut span = cursor
-            .as_ref()
-            .map_or_else(|| Ok(selection.clone()), |cursor| cursor.rest_of(&selection, prefix))?;
+        let query = self.reader();
+        let prefix = query.prefix();
+        let mut span = match &cursor {
+            Some(cursor) => cursor.rest_of(&query.span, prefix)?,
+            None => query.span.clone(),
+        };
 
         // One further row shows whether there is a next page.
         span.limit = span.limit.min(rows.saturating_add(1));
-        let mut found = Arc::clone(&self.table.reader)
-            .page(self.index.clone(), selection.clone(), span)
-            .await?;
+        let mut found = query.with_span(span).page().await?;
         let has_more = found.len() as u64 > rows;
         found.truncate(found.len() - usize::from(has_more));
 
         let rows_so_far = cursor.map_or(0, |cursor| cursor.rows()) + found.len() as u64;
         let last = found.last().filter(|_| has_more);
         let next = last.map(|(position, _)| {
-            Cursor::new(&selection, rows_so_far, &position[prefix.as_ref().len()..])
+            Cursor::new(&query.span, rows_so_far, &position[prefix.as_ref().len()..])
         });
-        let rows = found
-            .iter()
-            .map(|(_, row)| self.table.row(&row.key, &row.value))
-            .collect::<Result<_, _>>()?;
-        Ok(Page { rows, next })
+        let rows = found.iter().map(|(_, row)| self.table.row(&row.key, &row.value));
+        Ok(Page { rows: rows.collect::<Result<_, _>>()?, next })
     }
 
     /// Reads all selected rows into memory. Use [`Query::limit`] or [`Query::stream`] if there may
@@ -194,12 +177,10 @@ impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
     /// Streams the selected rows, reading one page at a time. A row that does not decode yields an
     /// error, and the stream continues. After any other error, the stream ends.
     pub fn stream(self) -> TableStream<(K, V)> {
-        let rows =
-            Arc::clone(&self.table.reader).stream(self.index.clone(), self.selection(), None);
+        let rows = self.reader().stream(None);
         let table = self.table;
-        TableStream::new(
-            rows.map(move |row| row.and_then(|row| table.row(&row.key, &row.value))).boxed(),
-        )
+        let decode = move |row: Row| table.row(&row.key, &row.value);
+        TableStream::new(rows.map(move |row| row.and_then(&decode)).boxed())
     }
 
     /// Returns the number of rows that [`Query::fetch`] would return. It reads only keys or index
@@ -231,10 +212,7 @@ impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
     /// are any, a range that has only an end fails with `ErrorKind::Invalid`, and deletes nothing.
     #[doc(alias = "sweep", alias = "purge", alias = "delete_where")]
     pub async fn delete(self) -> Result<u64, Error> {
-        let mut selection = self.selection();
-        self.table.raw.spare_none(None, self.index.as_ref(), &mut selection).await?;
-        let selection = self.table.raw.skip(self.index.as_ref(), selection).await?;
-        self.table.raw.delete_all(self.index.as_ref(), selection).await
+        self.writer().delete().await
     }
 
     /// Like [`Query::delete`], but atomic, as a part of a transaction. A concurrent insert into the
@@ -245,7 +223,7 @@ impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
     /// the result reaches it.
     #[doc(alias = "cascade")]
     pub async fn delete_in(self, tx: &mut Transaction) -> Result<u64, Error> {
-        self.table.raw.delete_all_in(tx, self.index.as_ref(), self.selection()).await
+        self.writer().delete_in(tx).await
     }
 
     /// Undoes changes and deletions: puts back the rows that the query selected at an earlier
@@ -267,50 +245,45 @@ impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
     pub async fn revert_to(self, version: Version) -> Result<u64, Error> {
         let table = &self.table;
         let check = |row: &Row| table.row(&row.key, &row.value).map(drop);
-        Arc::clone(&table.raw).revert(self.index.clone(), self.selection(), version, &check).await
+        self.writer().revert(version, &check).await
     }
 
-    fn selection(&self) -> Span {
-        self.after.iter().fold(self.span.clone(), Span::after)
+    fn reader(&self) -> RawQuery {
+        self.raw.with_span(self.after.iter().fold(self.raw.span.clone(), Span::after))
+    }
+
+    /// Like [`Query::reader`], but never stale.
+    fn writer(&self) -> RawQuery {
+        RawQuery { table: Arc::clone(&self.table.raw), ..self.reader() }
     }
 
     async fn count_rows(self, tx: Option<&mut Transaction>) -> Result<u64, Error> {
-        let mut selection = self.selection();
-        let skip = std::mem::take(&mut selection.skip);
-        selection.limit = selection.limit.saturating_add(skip);
-        let count = Arc::clone(&self.table.reader).count(tx, self.index, selection).await?;
-        Ok(count.saturating_sub(skip))
+        let mut query = self.reader();
+        let skip = std::mem::take(&mut query.span.skip);
+        query.span.limit = query.span.limit.saturating_add(skip);
+        Ok(query.count(tx).await?.saturating_sub(skip))
     }
 
     async fn collect_keys(self, tx: Option<&mut Transaction>) -> Result<Vec<K>, Error> {
-        let keys = self.table.reader.keys(tx, self.index.as_ref(), self.selection()).await?;
+        let keys = self.reader().keys(tx).await?;
         keys.iter().map(|key| self.table.key(key)).collect()
     }
 
-    /// Decodes a row once, both to verify its entry and for the caller.
-    fn decode_if_found(
-        &self,
-        index: &RawIndex,
-        selection: &Span,
-        entry_key: &Bytes,
-        row: &Row,
-    ) -> Result<Option<(K, V)>, Error> {
-        let (key, value) = self.table.row(&row.key, &row.value)?;
-        let entries = self.table.raw.entries_of_decoded(index, &row.key, &value as &dyn Any)?;
-        Ok(entries.is_found_at(selection, entry_key).then_some((key, value)))
-    }
-
     async fn collect(self, tx: Option<&mut Transaction>) -> Result<Vec<(K, V)>, Error> {
-        let selection = self.selection();
-        if let Some(index) = self.index.as_ref().filter(|_| tx.is_none())
-            && let Some(lookup) = self.table.reader.short_lookup(index, &selection).await?
-            && let Some(rows) = lookup
-                .select(|entry_key, row| self.decode_if_found(index, &selection, &entry_key, &row))
+        let query = self.reader();
+        if let Some(index) = query.index.as_ref().filter(|_| tx.is_none())
+            && let Some(lookup) = query.short_lookup(index).await?
+            && let Some(rows) = lookup.select(|entry_key, row| {
+                // A row is decoded once, both to verify its entry and for the caller.
+                let (key, value) = self.table.row(&row.key, &row.value)?;
+                let entries = query.table.entries_of_decoded(index, &row.key, &value)?;
+                Ok(entries.is_found_at(&query.span, &entry_key).then_some((key, value)))
+            })
         {
             return Ok(rows);
         }
 
-        let rows = Arc::clone(&self.table.reader).fetch(tx, self.index.clone(), selection).await?;
+        let rows = query.fetch(tx).await?;
         let mut decoded = Vec::with_capacity(rows.len());
         for row in rows {
             decoded.push(self.table.row(&row.key, &row.value)?);

@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
-use futures::future::{BoxFuture, join_all};
+use futures::future::join_all;
 use kontiki_client::{Transaction, copied};
 use kontiki_types::{Error, ErrorKind, ReadLevel, Row, Version};
 use tokio::time::Instant;
 
 use super::expiry::Expiry;
-use super::layout::{RawIndex, RawTable, Span};
+use super::layout::{Boxed, RawIndex, RawTable, Span};
 use super::read::{Fetcher, PAGE_KEYS_MAX, Source};
 
 /// The maximum number of mismatches that a check returns.
@@ -202,7 +202,7 @@ impl RawTable {
     pub(super) fn check<'a>(
         &'a self,
         index: &'a Arc<RawIndex>,
-    ) -> BoxFuture<'a, Result<Vec<(MismatchKind, Bytes)>, Error>> {
+    ) -> Boxed<'a, Vec<(MismatchKind, Bytes)>> {
         Box::pin(async move {
             let mut comparison = Comparison::new(self, index);
             let mut found = Vec::new();
@@ -231,10 +231,7 @@ impl RawTable {
         Ok(false)
     }
 
-    pub(super) fn rebuild<'a>(
-        &'a self,
-        index: &'a Arc<RawIndex>,
-    ) -> BoxFuture<'a, Result<u64, Error>> {
+    pub(super) fn rebuild<'a>(&'a self, index: &'a Arc<RawIndex>) -> Boxed<'a, u64> {
         Box::pin(async move {
             let mut comparison = Comparison::new(self, index);
             let mut corrected = 0;

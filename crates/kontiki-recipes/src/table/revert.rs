@@ -5,11 +5,10 @@
 
 mod blocked;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::{BoxFuture, join_all};
+use futures::future::join_all;
 use futures::{FutureExt as _, StreamExt as _};
 use kontiki_client::Transaction;
 use kontiki_client::toolkit::moving_clock_at;
@@ -19,9 +18,10 @@ use kontiki_types::{Error, ErrorKind, ReadLevel, Reject, Row, Version, key, limi
 use super::bulk::{after_rows, reworded};
 use super::entries::UniqueViolation;
 use super::expiry::Expiry;
-use super::layout::{RawIndex, RawTable, Span};
+use super::layout::{Boxed, RawTable};
 use super::read::is_too_large;
 use super::schema::Schema;
+use super::select::RawQuery;
 use super::upgrade::Stage;
 use super::write::Unknown;
 
@@ -60,31 +60,25 @@ struct Reversion<'a> {
     failed: Option<(u64, Error)>,
 }
 
-impl RawTable {
+impl RawQuery {
     /// Returns the number of rows that it has written.
-    pub(super) fn revert(
-        self: Arc<Self>,
-        index: Option<Arc<RawIndex>>,
-        span: Span,
-        version: Version,
-        check: Check<'_>,
-    ) -> BoxFuture<'_, Result<u64, Error>> {
+    pub(super) fn revert(self, version: Version, check: Check<'_>) -> Boxed<'_, u64> {
         Box::pin(async move {
-            let keys = [&self.schema_key, &self.position_key];
-            let then = self.client.batch_get(keys, ReadLevel::Snapshot(version)).await?;
+            let table = &*self.table;
+            let keys = [&table.schema_key, &table.position_key];
+            let then = table.client.batch_get(keys, ReadLevel::Snapshot(version)).await?;
             let mut reversion = Reversion {
-                table: &self,
+                table,
                 version,
-                then: Stage::of(&self, &then)?,
+                then: Stage::of(table, &then)?,
                 check,
                 written: 0,
                 blocked: Vec::new(),
                 failed: None,
             };
-            reversion.check_not_upgraded(Stage::read(&self).await?.schema)?;
+            reversion.check_not_upgraded(Stage::read(table).await?.schema)?;
 
-            let mut pages =
-                Arc::clone(&self).stream(index, span, Some(version)).chunks(CONCURRENT_ROWS_MAX);
+            let mut pages = self.clone().stream(Some(version)).chunks(CONCURRENT_ROWS_MAX);
             let ended = async {
                 while let Some(page) = pages.next().await {
                     reversion.page(page.into_iter().collect::<Result<_, _>>()?).await?;

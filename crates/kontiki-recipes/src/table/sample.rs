@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::{BoxFuture, try_join_all};
+use futures::future::try_join_all;
 use kontiki_types::{Error, ReadLevel, Row};
 
-use super::layout::{RawIndex, RawTable, Span};
+use super::layout::{Boxed, RawIndex, RawTable, Span};
 use super::read::{Fetcher, Source};
 
 /// The number of keys that are sampled at each end, and of the entries that are checked for a row.
@@ -26,7 +26,7 @@ impl RawTable {
         &'a self,
         index: &'a Arc<RawIndex>,
         is_finished: bool,
-    ) -> BoxFuture<'a, Result<bool, Error>> {
+    ) -> Boxed<'a, bool> {
         Box::pin(self.compare_sample(index, is_finished))
     }
 

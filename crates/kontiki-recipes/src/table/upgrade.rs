@@ -20,7 +20,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
-use futures::future::BoxFuture;
 use kontiki_client::toolkit::TransactionExt as _;
 use kontiki_client::{Key, ScanOptions, Transaction, WriteBatch};
 use kontiki_types::{Error, ErrorKind, Reject, Row, Version, key};
@@ -33,7 +32,7 @@ pub use self::rehearsal::Rehearsal;
 use self::rehearsal::Verdicts;
 pub(super) use self::stage::Stage;
 use super::entries::{Action, Edit};
-use super::layout::{RawIndex, RawTable, Span};
+use super::layout::{Boxed, RawIndex, RawTable, Span};
 use super::read::Source;
 use super::schema::{Admitted, Listed, Mark, Schema};
 use super::witness::is_position;
@@ -124,7 +123,7 @@ struct Upgrade<'a> {
 }
 
 impl<'a> Plan<'a> {
-    fn run(self) -> BoxFuture<'a, Result<u64, Error>> {
+    fn run(self) -> Boxed<'a, u64> {
         Box::pin(async move {
             let table = self.table;
             let version = table.version_for("an upgrade")?;
@@ -225,7 +224,7 @@ impl Upgrade<'_> {
 
     /// Runs a step once. A conflict is returned instead of retried, so that the next page can be
     /// smaller.
-    fn attempt(&self) -> BoxFuture<'_, Result<Step, Error>> {
+    fn attempt(&self) -> Boxed<'_, Step> {
         Box::pin(async move {
             let first_run = Mutex::new(Some(()));
             let conflict = || {

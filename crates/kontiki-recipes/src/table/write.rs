@@ -11,7 +11,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use kontiki_client::toolkit::{TransactionExt as _, transact_guessing};
 use kontiki_client::{Transaction, WriteBatch};
 use kontiki_types::{Error, ErrorKind, Row, Version};
@@ -20,7 +19,7 @@ use tokio::time::sleep;
 use super::entries::{Action, Edit};
 use super::expiry::Expiry;
 use super::hints::check_not_guessing;
-use super::layout::RawTable;
+use super::layout::{Boxed, RawTable};
 use super::read::is_too_large;
 use super::schema::{Admitted, Mark, Permit, Schema};
 use crate::schema_error::SchemaError;
@@ -56,7 +55,7 @@ impl RawTable {
         tx: Option<&'a mut Transaction>,
         expiry: Expiry,
         (key, value): (Bytes, Bytes),
-    ) -> BoxFuture<'a, Result<(), Error>> {
+    ) -> Boxed<'a, ()> {
         Box::pin(async move {
             if let Some(tx) = tx {
                 self.check_namespace(tx)?;
@@ -80,11 +79,7 @@ impl RawTable {
 
     /// Puts a row if it has a version, or is absent for `Version::ZERO`. Returns the version of the
     /// write.
-    pub(super) fn put_if(
-        &self,
-        expected: Version,
-        row: (Bytes, Bytes),
-    ) -> BoxFuture<'_, Result<Version, Error>> {
+    pub(super) fn put_if(&self, expected: Version, row: (Bytes, Bytes)) -> Boxed<'_, Version> {
         Box::pin(async move {
             let put = self.write(&row.0, async |tx| {
                 if expected == Version::ZERO {
@@ -103,7 +98,7 @@ impl RawTable {
         tx: &'a mut Transaction,
         expected: Version,
         (key, value): (Bytes, Bytes),
-    ) -> BoxFuture<'a, Result<(), Error>> {
+    ) -> Boxed<'a, ()> {
         Box::pin(async move {
             self.check_namespace(tx)?;
             let why = match (self.read_for_write(tx, &key).await?, expected) {
@@ -136,7 +131,7 @@ impl RawTable {
         &'a self,
         tx: &'a mut Transaction,
         key: &Bytes,
-    ) -> BoxFuture<'a, Result<Option<Row>, Error>> {
+    ) -> Boxed<'a, Option<Row>> {
         let key = key.clone();
         Box::pin(async move {
             self.prefetch(tx, &key, true).await?;
@@ -149,14 +144,14 @@ impl RawTable {
         &'a self,
         tx: &'a mut Transaction,
         (key, value): (Bytes, Bytes),
-    ) -> BoxFuture<'a, Result<bool, Error>> {
+    ) -> Boxed<'a, bool> {
         Box::pin(async move {
             self.replace_in(tx, &key, Some(value), Expiry::Unchanged, Unknown::Keep).await
         })
     }
 
     /// Gives a row a new TTL, and returns whether it exists.
-    pub(super) fn touch(&self, key: Bytes, ttl: Duration) -> BoxFuture<'_, Result<bool, Error>> {
+    pub(super) fn touch(&self, key: Bytes, ttl: Duration) -> Boxed<'_, bool> {
         Box::pin(async move {
             let touched = self.write(&key, async |tx| self.touch_in(tx, &key, ttl).await);
             match touched.await {
@@ -188,7 +183,7 @@ impl RawTable {
         &'a self,
         tx: Option<&'a mut Transaction>,
         key: Bytes,
-    ) -> BoxFuture<'a, Result<bool, Error>> {
+    ) -> Boxed<'a, bool> {
         Box::pin(async move {
             if let Some(tx) = tx {
                 self.check_namespace(tx)?;

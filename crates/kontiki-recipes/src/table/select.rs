@@ -1,0 +1,273 @@
+//! Runs a query as bytes: finds its rows, their keys or their number.
+//!
+//! A query reads rows to verify index entries. For keys and numbers, it leaves that out if the
+//! index is exact.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use bytes::Bytes;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt as _, TryFutureExt as _};
+use kontiki_client::toolkit::transact_reading;
+use kontiki_client::{Key, Transaction, copied};
+use kontiki_types::{Error, Row, Version};
+
+use super::layout::{Boxed, RawIndex, RawTable, Span};
+use super::read::{Lookup, PAGE_KEYS_MAX, Source, is_too_large};
+
+/// A query of up to this many index entries needs no snapshot.
+const SHORT_ENTRIES_MAX: u64 = 128;
+
+/// The untyped part of a query. With an index, `span` selects entries, and the query selects the
+/// rows that they point to.
+#[derive(Clone)]
+pub(super) struct RawQuery {
+    pub(super) table: Arc<RawTable>,
+    pub(super) index: Option<Arc<RawIndex>>,
+    pub(super) span: Span,
+}
+
+/// A row that a scan has found.
+#[derive(Clone)]
+pub(super) struct Found {
+    /// The key of the index entry, or that of the row again.
+    pub(super) at: Bytes,
+    pub(super) row_key: Bytes,
+}
+
+/// The first index entries of a query, from one linearizable state.
+pub(super) struct ShortLookup {
+    /// The key of each entry whose row exists, with that row.
+    rows: Vec<(Bytes, Row)>,
+    /// Whether the query has no further entries.
+    is_complete: bool,
+    limit: u64,
+}
+
+impl ShortLookup {
+    /// Converts the rows that the query finds. Returns `None` if it needs more entries, or meets a
+    /// bad row. The caller then reads a snapshot, which handles both.
+    pub(super) fn select<T>(
+        self,
+        found: impl Fn(Bytes, Row) -> Result<Option<T>, Error>,
+    ) -> Option<Vec<T>> {
+        let mut items = Vec::with_capacity(self.rows.len());
+        for (entry_key, row) in self.rows {
+            items.extend(found(entry_key, row).ok()?);
+        }
+        (self.is_complete || items.len() as u64 == self.limit).then_some(items)
+    }
+}
+
+impl RawQuery {
+    /// Returns the prefix of the keys that the query scans.
+    pub(super) fn prefix(&self) -> &Key {
+        self.index.as_ref().map_or(&self.table.rows, |index| &index.entries)
+    }
+
+    pub(super) fn with_span(&self, span: Span) -> Self {
+        Self { table: Arc::clone(&self.table), index: self.index.clone(), span }
+    }
+
+    /// Returns the row that a scanned key stands for.
+    pub(super) fn found(&self, scanned: Row) -> Found {
+        let row_key =
+            if self.index.is_some() { self.table.target(&scanned) } else { scanned.key.clone() };
+        Found { at: scanned.key, row_key }
+    }
+
+    /// Returns the latest version at which the query can be read. A single scan needs none, because
+    /// it reads one version by itself.
+    pub(super) async fn snapshot(&self) -> Result<Option<Version>, Error> {
+        Ok(match self.index {
+            Some(_) => Some(self.table.snapshot_version(self.span.start.clone()).await?),
+            None if self.span.skip > 0 => Some(self.table.current_version().await?),
+            None => None,
+        })
+    }
+
+    /// Returns the state in which the query reads.
+    pub(super) async fn source<'a>(
+        &'a self,
+        tx: Option<&'a mut Transaction>,
+    ) -> Result<Source<'a>, Error> {
+        match tx {
+            Some(tx) => self.table.check_namespace(tx).map(|()| Source::Transaction(tx)),
+            None => Ok(Source::new(&self.table.client, self.snapshot().await?)),
+        }
+    }
+
+    /// Returns the part of the query that follows the rows which it skips.
+    pub(super) async fn skip(&self, source: &mut Source<'_>) -> Result<Self, Error> {
+        let mut rest = self.span.clone();
+        while rest.skip > 0 {
+            let wanted = rest.skip.min(PAGE_KEYS_MAX as u64);
+            let page = self.with_span(Span { limit: wanted, ..rest.clone() }).find(source).await?;
+            rest = match page.get(wanted as usize - 1) {
+                Some(last) => Span { skip: rest.skip - wanted, ..self.span.rest_after(&last.at) },
+                None => Span { start: rest.end.clone(), skip: 0, ..rest },
+            };
+        }
+        Ok(self.with_span(rest))
+    }
+
+    async fn find(&self, source: &mut Source<'_>) -> Result<Vec<Found>, Error> {
+        let options = match Lookup::of(self, source).await? {
+            None => self.span.options().keys_only(),
+            Some(lookup) if lookup.is_exact && !self.span.may_repeat_rows => self.span.options(),
+            // The key is copied, because it may share its memory with the values of a whole
+            // response.
+            Some(lookup) => {
+                let found = |at, row: Row| Found { at, row_key: copied(row.key) };
+                return lookup.collect(source, found).await;
+            }
+        };
+        let scanned = source.scan(options).await?;
+        Ok(scanned.into_iter().map(|scanned| self.found(scanned)).collect())
+    }
+
+    /// Returns the stored keys of the rows that [`RawQuery::fetch`] would return.
+    pub(super) fn keys<'a>(&'a self, tx: Option<&'a mut Transaction>) -> Boxed<'a, Vec<Bytes>> {
+        Box::pin(async move {
+            let mut source = self.source(tx).await?;
+            let found = self.skip(&mut source).await?.find(&mut source).await?;
+            Ok(found.into_iter().map(|found| found.row_key).collect())
+        })
+    }
+
+    pub(super) fn fetch<'a>(&'a self, tx: Option<&'a mut Transaction>) -> Boxed<'a, Vec<Row>> {
+        Box::pin(self.collect(tx, |row| row, |_, row| row))
+    }
+
+    /// Converts each row, which the query has found either at its own key or at an entry.
+    async fn collect<'a, T>(
+        &'a self,
+        tx: Option<&'a mut Transaction>,
+        by_key: fn(Row) -> T,
+        by_entry: fn(Bytes, Row) -> T,
+    ) -> Result<Vec<T>, Error> {
+        let mut source = self.source(tx).await?;
+        let rest = self.skip(&mut source).await?;
+        match Lookup::of(&rest, &mut source).await? {
+            None => Ok(source.scan(rest.span.options()).await?.into_iter().map(by_key).collect()),
+            Some(lookup) => lookup.collect(&mut source, by_entry).await,
+        }
+    }
+
+    /// Returns the rows, each with the key at which the query has found it.
+    pub(super) fn page(&self) -> Boxed<'_, Vec<(Bytes, Row)>> {
+        Box::pin(async move {
+            if let Some(index) = &self.index
+                && let Some(lookup) = self.short_lookup(index).await?
+                && let Some(rows) = lookup.select(|at, row| {
+                    let is_found = self.table.entries_of(index, &row)?.is_found_at(&self.span, &at);
+                    Ok(is_found.then_some((at, row)))
+                })
+            {
+                return Ok(rows);
+            }
+            self.collect(None, |row| (row.key.clone(), row), |at, row| (at, row)).await
+        })
+    }
+
+    /// Streams the rows at one version, which is the latest unless `at` is given.
+    pub(super) fn stream(self, at: Option<Version>) -> BoxStream<'static, Result<Row, Error>> {
+        let start = async move {
+            let at = if at.is_some() { at } else { self.snapshot().await? };
+            let client = &self.table.client;
+            let mut source = Source::new(client, at);
+            let rest = self.skip(&mut source).await?;
+            let Some(lookup) = Lookup::of(&rest, &mut source).await? else {
+                return Ok(client.scan(source.with_level(rest.span.options())).boxed());
+            };
+
+            let state = (client.clone(), lookup);
+            let rows = stream::try_unfold(state, move |(client, mut lookup)| async move {
+                let row = lookup.next(&mut Source::new(&client, at)).await?;
+                Ok::<_, Error>(row.map(|(_, row)| (row, (client, lookup))))
+            });
+            Ok::<_, Error>(rows.boxed())
+        };
+        start.try_flatten_stream().boxed()
+    }
+
+    /// Returns the number of rows that [`RawQuery::fetch`] would return, if the query skips none.
+    pub(super) fn count<'a>(&'a self, tx: Option<&'a mut Transaction>) -> Boxed<'a, u64> {
+        Box::pin(async move {
+            if self.index.is_some() && tx.is_none() {
+                let limit = self.span.limit.min(SHORT_ENTRIES_MAX);
+                let short = self.with_span(Span { limit, ..self.span.clone() });
+                let counted = self.read_once(async |tx| {
+                    let count = short.count_in(Source::Transaction(tx)).await?;
+                    Ok((count < limit || limit == self.span.limit).then_some(count))
+                });
+                if let Some(count) = counted.await? {
+                    return Ok(count);
+                }
+            }
+            self.count_in(self.source(tx).await?).await
+        })
+    }
+
+    fn count_in<'a>(&'a self, mut source: Source<'a>) -> Boxed<'a, u64> {
+        Box::pin(async move {
+            match Lookup::of(self, &mut source).await? {
+                Some(lookup) if !lookup.is_exact => lookup.count(&mut source).await,
+                _ => source.count(self.span.clone()).await,
+            }
+        })
+    }
+
+    /// Runs a short query as a transaction, which needs no snapshot. Returns `None` if the query is
+    /// not short after all, or if a write has interfered.
+    async fn read_once<T>(
+        &self,
+        query: impl AsyncFnOnce(&mut Transaction) -> Result<Option<T>, Error> + Clone,
+    ) -> Result<Option<T>, Error> {
+        let Self { table, span, .. } = self;
+        let has_run = &AtomicBool::new(false);
+        transact_reading(&table.client, [&span.start, &table.schema_key], async move |tx| {
+            if has_run.swap(true, Relaxed) { Ok(None) } else { query(tx).await }
+        })
+        .await
+    }
+
+    /// Reads a few entries of the query's index, and their rows. Returns `None` if the query needs
+    /// a snapshot.
+    pub(super) fn short_lookup<'a>(
+        &'a self,
+        index: &'a Arc<RawIndex>,
+    ) -> Boxed<'a, Option<ShortLookup>> {
+        if self.span.skip > 0 {
+            return Box::pin(async { Ok(None) });
+        }
+        Box::pin(self.read_once(async move |tx| self.short_lookup_in(tx, index).await))
+    }
+
+    async fn short_lookup_in(
+        &self,
+        tx: &mut Transaction,
+        index: &Arc<RawIndex>,
+    ) -> Result<Option<ShortLookup>, Error> {
+        let Self { table, span, .. } = self;
+        let wanted = span.limit.min(SHORT_ENTRIES_MAX);
+        let entries = tx.scan(span.options().limit(wanted)).await?;
+        let is_complete = (entries.len() as u64) < wanted;
+        if !is_complete && wanted < span.limit {
+            return Ok(None);
+        }
+
+        let targets = entries.iter().map(|entry| table.target(entry));
+        let keys: Vec<_> = targets.chain([table.schema_key.clone()]).collect();
+        let rows = match tx.batch_get(keys).await {
+            Err(error) if is_too_large(&error) => return Ok(None),
+            rows => rows?,
+        };
+        table.check_finished(&mut Source::Transaction(tx), index).await?;
+
+        let found = entries.into_iter().zip(rows);
+        let rows = found.filter_map(|(entry, row)| Some((entry.key, row?))).collect();
+        Ok(Some(ShortLookup { rows, is_complete, limit: span.limit }))
+    }
+}
