@@ -105,7 +105,7 @@ impl RawTable {
                     return Ok(Some(sum));
                 }
                 if let Some(witness) = &witness {
-                    self.witnesses.forget(witness);
+                    self.forget_witness(witness);
                 }
             }
 

@@ -17,7 +17,6 @@ use std::fmt;
 use std::ops::{Bound, Range};
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -73,6 +72,8 @@ pub(super) struct RawTable {
     pub(super) rows: Key,
     pub(super) schema_key: Bytes,
     pub(super) position_key: Bytes,
+    /// The prefix of the keys that list the witnesses of all handles.
+    pub(super) witness_list: Key,
     pub(super) mixed_key: Bytes,
     /// The row version of the last schema record for which this handle has found an announcement in
     /// `mixed_key`, or 0.
@@ -111,28 +112,17 @@ impl RawTable {
         recode: Option<Recode>,
     ) -> Result<Self, Error> {
         check_name("table", name, "/.")?;
-        let rows = Key::new(format!("{name}/.rows/"));
-        let schema_key = Bytes::from(format!("{name}/.schema"));
-        let position_key = Bytes::from(format!("{name}/.upgrade"));
-        let list = Key::new(format!("{name}/.schema-witness/"));
-        let witnesses = Witnesses::new(
-            &client.allow_stale(Duration::ZERO),
-            rows.clone(),
-            schema_key.clone(),
-            position_key.clone(),
-            list,
-        );
-
         Ok(Self {
             client: client.clone(),
             name: name.to_owned(),
-            rows,
-            schema_key,
-            position_key,
+            rows: Key::new(format!("{name}/.rows/")),
+            schema_key: format!("{name}/.schema").into(),
+            position_key: format!("{name}/.upgrade").into(),
+            witness_list: Key::new(format!("{name}/.schema-witness/")),
             mixed_key: format!("{name}/.schema-mixed").into(),
             announced_for: Arc::default(),
             hints: Arc::default(),
-            witnesses,
+            witnesses: Arc::default(),
             version: None,
             recode,
             format_key,
@@ -230,6 +220,11 @@ impl RawTable {
              client for both"
         );
         Err(Reject::invalid(why).into())
+    }
+
+    /// Returns a key as the partition map has it.
+    pub(super) fn internal(&self, user_key: &[u8]) -> Bytes {
+        key::internal(self.client.namespace_id(), user_key)
     }
 
     pub(super) fn watch_options(&self) -> WatchOptions {

@@ -76,7 +76,7 @@ impl RawTable {
         }
 
         if !schema.expiring && !ttls.is_empty() {
-            self.witnesses.revoke_in(tx).await?;
+            self.revoke_witnesses_in(tx).await?;
             schema.expiring = true;
         }
         Ok(())

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use bytes::Bytes;
 use kontiki_client::toolkit::TransactionExt as _;
 use kontiki_client::{ScanOptions, Transaction};
-use kontiki_types::{Error, ErrorKind, Level, Reject, Row, Version, key, limits};
+use kontiki_types::{Error, ErrorKind, Level, Reject, Row, Version, limits};
 use serde::{Deserialize, Serialize};
 
 use super::hints::{Record, check_not_guessing};
@@ -114,7 +114,7 @@ pub(super) struct Permit {
 impl RawTable {
     pub(super) fn permit(&self, key: &Bytes) -> Option<Permit> {
         let record = self.hints.lock().record.clone()?;
-        let witness = self.witnesses.find(key, record.version());
+        let witness = self.find_witness(key, record.version());
         Some(Permit { record, witness })
     }
 
@@ -290,7 +290,7 @@ impl RawTable {
     async fn is_empty_in(&self, tx: &mut Transaction) -> Result<bool, Error> {
         let rows = Span::prefix(&self.rows);
         let map = self.client.map();
-        let partition = |key: &[u8]| map.index_of(&key::internal(self.client.namespace_id(), key));
+        let partition = |key: &[u8]| map.index_of(&self.internal(key));
         let splits = partition(&rows.end).zip(partition(&rows.start)).map(|(a, b)| a.abs_diff(b));
         if self.seal().is_empty() || splits >= Some(limits::TXN_PARTITIONS_MAX / 2) {
             return tx.is_vacant(rows.options()).await;

@@ -240,7 +240,7 @@ impl Upgrade<'_> {
             });
             let step = stepped.await?;
             if let Step::Revoked(_) = step {
-                self.table.witnesses.revoke().await?;
+                self.table.revoke_witnesses().await?;
             }
             Ok(step)
         })
@@ -399,17 +399,14 @@ impl Upgrade<'_> {
     /// writers of the new version can still insert keys.
     async fn page(&self, start: Bytes, mut end: Bytes, keys_max: u64) -> Result<Page, Error> {
         // A scan over several partitions would cost a log entry in each of them, for every page.
-        let client = &self.table.client;
-        let internal = |user: &[u8]| key::internal(client.namespace_id(), user);
-        if let Some(partition) = client.map().lookup(&internal(&start))
-            && !partition.range.contains(&internal(&end))
+        let table = self.table;
+        if let Some(partition) = table.client.map().lookup(&table.internal(&start))
+            && !partition.range.contains(&table.internal(&end))
         {
             end = partition.range.end.slice(key::NAMESPACE_PREFIX_BYTES..);
         }
-        let page = client
-            .scan_pages(ScanOptions::range(start, end.clone()).limit(keys_max))
-            .try_next()
-            .await?;
+        let options = ScanOptions::range(start, &end).limit(keys_max);
+        let page = table.client.scan_pages(options).try_next().await?;
         let (rows, resume, version) =
             page.map(|page| (page.rows, page.resume, page.version)).unwrap_or_default();
         Ok(Page { rows, next: resume.unwrap_or(end), version })

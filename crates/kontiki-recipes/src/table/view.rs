@@ -1,6 +1,7 @@
 //! Reads a table without knowing its types or its index functions. It changes no row.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
@@ -129,7 +130,7 @@ impl TableView {
     /// until a record is put back.
     pub async fn close_for_restore(&self) -> Result<(), Error> {
         self.0.client.put(self.schema_key(), RESTORING).await?;
-        self.0.witnesses.revoke().await
+        self.0.through(self.0.client.allow_stale(Duration::ZERO)).revoke_witnesses().await
     }
 
     /// Reads the schema record. A plain table has none, nor has a table that was never written.

@@ -14,17 +14,17 @@
 //! Leases expire only so that writers also notice the other changes of the record.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki_client::toolkit::TransactionExt as _;
-use kontiki_client::{Client, Key, ScanOptions, Transaction, WriteBatch};
+use kontiki_client::{ScanOptions, Transaction, WriteBatch};
 use kontiki_types::{Error, ErrorKind, KeyRange, PartitionId, Row, Version, key};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::hints::check_not_guessing;
+use super::layout::RawTable;
 
 /// A handle gets or renews its lease in a partition when it has begun this many writes there within
 /// `PERIOD`.
@@ -105,37 +105,13 @@ impl Partition {
 }
 
 /// The witnesses of one handle.
-pub(super) struct Witnesses {
-    client: Client,
-    rows: Key,
-    schema_key: Bytes,
-    position_key: Bytes,
-    /// The prefix of the keys that list the witnesses of all handles.
-    list: Key,
-    partitions: Mutex<BTreeMap<PartitionId, Partition>>,
-}
+#[derive(Default)]
+pub(super) struct Witnesses(Mutex<BTreeMap<PartitionId, Partition>>);
 
-impl Witnesses {
-    pub(super) fn new(
-        client: &Client,
-        rows: Key,
-        schema_key: Bytes,
-        position_key: Bytes,
-        list: Key,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            client: client.clone(),
-            rows,
-            schema_key,
-            position_key,
-            list,
-            partitions: Mutex::default(),
-        })
-    }
-
+impl RawTable {
     /// Returns the witness that stands for a version of the record in a write of this row, if there
     /// is one. It never waits.
-    pub(super) fn find(self: &Arc<Self>, row_key: &Bytes, record: Version) -> Option<Witness> {
+    pub(super) fn find_witness(&self, row_key: &Bytes, record: Version) -> Option<Witness> {
         let map = self.client.map();
         let home = map.lookup(&self.internal(row_key))?;
         if home.range.contains(&self.internal(&self.schema_key)) {
@@ -143,29 +119,27 @@ impl Witnesses {
         }
 
         let now = Instant::now();
-        let mut partitions = self.partitions.lock();
+        let mut partitions = self.witnesses.0.lock();
         let partition = partitions.entry(home.id).or_default();
         let is_due = partition.count_write(now);
 
         // This write is about to change its own witness.
         partition.give_up_if(|witness| witness.key == row_key);
-        let known = partition.lease.as_ref().map(|lease| lease.witness.clone());
-        let is_valid = partition
-            .lease
-            .as_ref()
-            .is_some_and(|lease| lease.record == record && now < lease.until);
+        let lease = partition.lease.as_ref();
+        let known = lease.map(|lease| lease.witness.clone());
+        let is_valid = lease.is_some_and(|lease| lease.record == record && now < lease.until);
         partition.served += u64::from(is_valid);
         drop(partitions);
 
         if is_due {
-            tokio::spawn(Arc::clone(self).renew(home.id, home.range.clone(), known.clone()));
+            tokio::spawn(self.clone().renew_lease(home.id, home.range.clone(), known.clone()));
         }
         known.filter(|_| is_valid)
     }
 
     /// Makes a transaction conditional on a witness, and returns whether that is unchanged. The row
     /// at `other` is read in the same round trip, if possible.
-    pub(super) async fn confirm(
+    pub(super) async fn confirm_witness(
         &self,
         tx: &mut Transaction,
         witness: &Witness,
@@ -185,40 +159,44 @@ impl Witnesses {
 
         let is_unchanged = found.is_some_and(|row| row.version == *version);
         if !is_unchanged {
-            self.forget(witness);
+            self.forget_witness(witness);
         }
         Ok(is_unchanged)
     }
 
     /// Gives up a witness whose row has changed.
-    pub(super) fn forget(&self, witness: &Witness) {
-        for partition in self.partitions.lock().values_mut() {
+    pub(super) fn forget_witness(&self, witness: &Witness) {
+        for partition in self.witnesses.0.lock().values_mut() {
             partition.give_up_if(|own| own.key == witness.key && own.version == witness.version);
         }
     }
 
     /// Ends the leases of all handles. A handle that shuts out writers calls this after it has
     /// changed the record.
-    pub(super) async fn revoke(&self) -> Result<(), Error> {
-        for witness in self.listed().await? {
+    pub(super) async fn revoke_witnesses(&self) -> Result<(), Error> {
+        for witness in self.listed_witnesses().await? {
             if let Some(row) = self.unchanged(&witness).await? {
                 let rewrite = WriteBatch::new()
                     .if_version(row.key.clone(), row.version)
                     .put_keeping_ttl(row.key, row.value);
-                self.write_if_current(rewrite).await?;
+                // A row that has changed meanwhile needs no rewrite.
+                match self.client.write(rewrite).await {
+                    Err(error) if error.kind() != ErrorKind::ConditionFailed => return Err(error),
+                    _ => {}
+                }
             }
             self.client.delete(self.listed_at(&witness)).await?;
         }
         Ok(())
     }
 
-    /// Like [`Witnesses::revoke`], for a transaction that changes the record. After an error, its
-    /// writes are unchanged.
-    pub(super) async fn revoke_in(&self, tx: &mut Transaction) -> Result<(), Error> {
+    /// Like [`RawTable::revoke_witnesses`], for a transaction that changes the record. After an
+    /// error, its writes are unchanged.
+    pub(super) async fn revoke_witnesses_in(&self, tx: &mut Transaction) -> Result<(), Error> {
         check_not_guessing(tx)?;
-        let entries = tx.scan(ScanOptions::under(&self.list).keys_only()).await?;
+        let entries = tx.scan(ScanOptions::under(&self.witness_list).keys_only()).await?;
         let mut changes = WriteBatch::new();
-        for witness in self.decode(&entries) {
+        for witness in self.parse_witnesses(&entries) {
             let row = tx.get(witness.key.clone()).await?;
             if let Some(row) = row.filter(|row| row.version == witness.version) {
                 changes = changes.put_keeping_ttl(row.key, row.value);
@@ -229,7 +207,7 @@ impl Witnesses {
         Ok(())
     }
 
-    async fn renew(self: Arc<Self>, id: PartitionId, range: KeyRange, known: Option<Witness>) {
+    async fn renew_lease(self, id: PartitionId, range: KeyRange, known: Option<Witness>) {
         // Without a lease, writes are conditional on the record, and report the errors that concern
         // them.
         let lease = self.lease(&range, known).await.unwrap_or_else(|error| {
@@ -238,7 +216,7 @@ impl Witnesses {
         });
 
         let map = self.client.map();
-        let mut partitions = self.partitions.lock();
+        let mut partitions = self.witnesses.0.lock();
         partitions.entry(id).or_default().lease = lease;
         partitions.retain(|id, _| map.partitions.iter().any(|partition| partition.id == *id));
     }
@@ -250,7 +228,7 @@ impl Witnesses {
     ) -> Result<Option<Lease>, Error> {
         let mut witness = known.filter(|witness| range.contains(&self.internal(&witness.key)));
         if witness.is_none() {
-            witness = self.choose(range).await?;
+            witness = self.choose_witness(range).await?;
         }
         let Some(witness) = witness else { return Ok(None) };
 
@@ -264,20 +242,12 @@ impl Witnesses {
         Ok((!is_upgrading).then_some(Lease { witness, record, until }))
     }
 
-    /// Writes a batch that is unnecessary if one of its conditions fails.
-    async fn write_if_current(&self, batch: WriteBatch) -> Result<(), Error> {
-        match self.client.write(batch).await {
-            Err(error) if error.kind() != ErrorKind::ConditionFailed => Err(error),
-            _ => Ok(()),
-        }
-    }
-
     /// Returns a listed witness in a partition's range. It lists a new one if necessary, and
     /// removes those that have changed.
-    async fn choose(&self, range: &KeyRange) -> Result<Option<Witness>, Error> {
+    async fn choose_witness(&self, range: &KeyRange) -> Result<Option<Witness>, Error> {
         let mut chosen = None;
         let mut changes = WriteBatch::new();
-        for witness in self.listed().await? {
+        for witness in self.listed_witnesses().await? {
             if !range.contains(&self.internal(&witness.key)) {
                 continue;
             }
@@ -305,46 +275,35 @@ impl Witnesses {
         let [start, end] =
             [range.start, range.end].map(|bound| bound.slice(key::NAMESPACE_PREFIX_BYTES..));
 
-        let rows = self
-            .client
-            .scan(ScanOptions::range(start, end).keys_only().limit(CANDIDATES))
-            .fetch()
-            .await?;
-        let oldest = rows
-            .into_iter()
-            .filter(|row| row.key.len() <= KEY_BYTES_MAX)
-            .min_by_key(|row| row.version);
+        let candidates = ScanOptions::range(start, end).keys_only().limit(CANDIDATES);
+        let mut rows = self.client.scan(candidates).fetch().await?;
+        rows.retain(|row| row.key.len() <= KEY_BYTES_MAX);
+        let oldest = rows.into_iter().min_by_key(|row| row.version);
         let Some(oldest) = oldest else { return Ok(None) };
         Ok(self.client.get(oldest.key).await?.map(Witness::of))
     }
 
-    async fn listed(&self) -> Result<Vec<Witness>, Error> {
-        let entries = self.client.scan(ScanOptions::under(&self.list).keys_only()).fetch().await?;
-        Ok(self.decode(&entries))
+    async fn listed_witnesses(&self) -> Result<Vec<Witness>, Error> {
+        let entries =
+            self.client.scan(ScanOptions::under(&self.witness_list).keys_only()).fetch().await?;
+        Ok(self.parse_witnesses(&entries))
     }
 
-    fn decode(&self, entries: &[Row]) -> Vec<Witness> {
-        let decoded = entries
-            .iter()
-            .filter_map(|entry| self.list.decode_suffix::<(u64, Bytes)>(&entry.key).ok());
-        let row_key = |pointer: Bytes| Bytes::from([self.rows.as_ref(), &pointer[..]].concat());
-        let witness = |(version, pointer)| Witness {
-            key: row_key(pointer),
-            version: Version(version),
-            is_small: false,
+    fn parse_witnesses(&self, entries: &[Row]) -> Vec<Witness> {
+        let parse = |entry: &Row| {
+            let (version, pointer): (u64, Bytes) =
+                self.witness_list.decode_suffix(&entry.key).ok()?;
+            let key = [self.rows.as_ref(), &pointer[..]].concat().into();
+            Some(Witness { key, version: Version(version), is_small: false })
         };
-        decoded.map(witness).collect()
+        entries.iter().filter_map(parse).collect()
     }
 
     fn listed_at(&self, witness: &Witness) -> Bytes {
-        self.list.with((witness.version.0, witness.key.slice(self.rows.as_ref().len()..))).into()
+        self.witness_list.with((witness.version.0, self.pointer(&witness.key))).into()
     }
 
     async fn unchanged(&self, witness: &Witness) -> Result<Option<Row>, Error> {
         Ok(self.client.get(witness.key.clone()).await?.filter(|row| row.version == witness.version))
-    }
-
-    fn internal(&self, user_key: &[u8]) -> Bytes {
-        key::internal(self.client.namespace_id(), user_key)
     }
 }

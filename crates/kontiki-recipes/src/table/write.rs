@@ -264,7 +264,7 @@ impl RawTable {
         // Add the writes to the transaction only after all checks have passed, because the caller
         // may handle an error and still commit.
         if starts_expiry {
-            self.witnesses.revoke_in(tx).await?;
+            self.revoke_witnesses_in(tx).await?;
         }
         if stores_schema || starts_expiry || ends_exactness {
             self.put_schema(tx, &schema);
@@ -375,7 +375,7 @@ impl RawTable {
 
         let mut is_valid = false;
         if let Some(witness) = witness.filter(|_| !has_record) {
-            is_valid = self.witnesses.confirm(tx, &witness, row_key.clone()).await?;
+            is_valid = self.confirm_witness(tx, &witness, row_key.clone()).await?;
         }
         if !is_valid {
             if let Some(permit) = &permit {
