@@ -25,7 +25,7 @@ impl RawTable {
         (schema, record): (&Schema, Version),
         value: &[u8],
     ) -> Result<Option<String>, Error> {
-        let is_other_version = self.version()?.is_some_and(|version| version != schema.version);
+        let is_other_version = ![0, schema.version].contains(&self.version()?);
         if !is_other_version || !schema.indexes.is_empty() || !value.starts_with(b"{") {
             return Ok(None);
         }

@@ -22,7 +22,7 @@ impl RawQuery {
 
             let rows = self.doomed(tx).await?;
             if !rows.is_empty() {
-                let admitted = self.table.admit(tx, self.table.writer_version()?).await?;
+                let admitted = self.table.admit(tx).await?;
                 self.table.delete_rows_in(tx, &admitted, &rows).await?;
             }
             Ok(rows.len() as u64)

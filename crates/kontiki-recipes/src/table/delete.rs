@@ -237,7 +237,6 @@ impl Deletion {
     /// conflict of several rows is returned instead of retried, so that the next batch can be
     /// smaller.
     async fn delete_batch(&self, keys: &[Found]) -> Result<(u64, Vec<Vec<u8>>), Error> {
-        let version = self.query.table.writer_version()?;
         let first_run = Mutex::new(Some(()));
         let deleted = self.query.table.client.transact(async |tx| {
             if first_run.lock().take().is_none() && keys.len() > 1 {
@@ -246,7 +245,7 @@ impl Deletion {
                     "writers have changed the rows that were about to be deleted",
                 ));
             }
-            self.delete_in(tx, version, keys).await
+            self.delete_in(tx, keys).await
         });
         match (deleted.await, keys) {
             (Err(error), [found]) if is_too_large(&error) => {
@@ -269,13 +268,12 @@ impl Deletion {
     async fn delete_in(
         &self,
         tx: &mut Transaction,
-        version: u32,
         found: &[Found],
     ) -> Result<(u64, Vec<Vec<u8>>), Error> {
         let table = &self.query.table;
         let keys: Vec<_> = found.iter().map(|found| found.row_key.clone()).collect();
         let rows = tx.batch_get(keys.iter().chain([&table.schema_key])).await?;
-        let admitted = table.admit(tx, version).await?;
+        let admitted = table.admit(tx).await?;
 
         let mut doomed = BTreeMap::new();
         let mut kept = Vec::new();

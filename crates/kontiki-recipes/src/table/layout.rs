@@ -140,32 +140,25 @@ impl RawTable {
         Arc::new(Self { client, ..self.clone() })
     }
 
-    pub(super) fn version(&self) -> Result<Option<u32>, Error> {
-        if self.version == Some(0) {
-            return Err(Reject::invalid(format!(
-                "the table `{}` is given version 0; versions start at 1",
-                self.name
-            ))
-            .into());
-        }
-        Ok(self.version)
-    }
-
     /// Returns the version with which this handle writes. That of a plain handle is 0.
-    pub(super) fn writer_version(&self) -> Result<u32, Error> {
-        Ok(self.version()?.unwrap_or(0))
+    pub(super) fn version(&self) -> Result<u32, Error> {
+        if self.version == Some(0) {
+            let why = format!("the table `{}` is given version 0; versions start at 1", self.name);
+            return Err(Reject::invalid(why).into());
+        }
+        Ok(self.version.unwrap_or(0))
     }
 
     /// Returns the version of a table that must have one for `purpose`.
     pub(super) fn version_for(&self, purpose: &str) -> Result<u32, Error> {
-        let why = || {
-            format!(
-                "the table `{}` is plain, so it cannot have {purpose}; create it with \
-                 `.version(1)`",
-                self.name
-            )
-        };
-        self.version()?.ok_or_else(|| Reject::invalid(why()).into())
+        if self.version.is_some() {
+            return self.version();
+        }
+        let why = format!(
+            "the table `{}` is plain, so it cannot have {purpose}; create it with `.version(1)`",
+            self.name
+        );
+        Err(Reject::invalid(why).into())
     }
 
     pub(super) fn declare(

@@ -70,7 +70,7 @@ impl RawTable {
     ) -> Boxed<'a, bool> {
         Box::pin(async move {
             let deleted = self.client.transact(async |tx| {
-                self.admit(tx, self.writer_version()?).await?;
+                self.admit(tx).await?;
                 let row = tx.get(key.clone()).await?;
                 let Some(row) = row.filter(|row| is_selected(row)) else { return Ok(None) };
                 self.allow_stale_entries(tx).await?;

@@ -372,7 +372,7 @@ impl RawTable {
     /// entries from `first_entry` on. A version taken from the index alone is not enough, because a
     /// row can change while its index entries stay the same.
     pub(super) async fn snapshot_version(&self, first_entry: Bytes) -> Result<Version, Error> {
-        let end = if self.version()?.is_some() {
+        let end = if self.version()? > 0 {
             key::successor(&self.schema_key)
         } else {
             self.rows.range().1

@@ -279,7 +279,7 @@ impl RawTable {
     ) -> Result<bool, Error> {
         // Another version may have an index of the same name but of the other kind, whose entries
         // look stale to this one.
-        let admitted = self.admit(tx, self.version_for("an index")?).await?;
+        let admitted = self.admit(tx).await?;
         if admitted.is_changed {
             self.put_schema(tx, &admitted.schema);
         }

@@ -132,8 +132,7 @@ impl RawTable {
 
         let schema = self.parse_schema(record)?;
         let is_finished = schema.is_finished(index)
-            && (self.version()? == Some(schema.version)
-                || self.agrees_with_sample(index, true).await?);
+            && (self.version()? == schema.version || self.agrees_with_sample(index, true).await?);
         if is_finished {
             index.finished_in.store(record.version.0, Relaxed);
         }
@@ -192,11 +191,8 @@ impl RawTable {
     }
 
     /// Checks that this handle may write, and makes the transaction conditional on the record.
-    pub(super) async fn admit(
-        &self,
-        tx: &mut Transaction,
-        version: u32,
-    ) -> Result<Admitted, Error> {
+    pub(super) async fn admit(&self, tx: &mut Transaction) -> Result<Admitted, Error> {
+        let version = self.version()?;
         let row = tx.get(self.schema_key.clone()).await?;
         let admitted = match &row {
             Some(row) => {

@@ -254,7 +254,7 @@ impl Upgrade<'_> {
         if stage.is_done(table, self.version) {
             return Ok(Step::Finished);
         }
-        let Admitted { mut schema, is_changed } = table.admit(tx, self.version).await?;
+        let Admitted { mut schema, is_changed } = table.admit(tx).await?;
         let before = schema.clone();
         let has_begun = table.has_begun_upgrade(&schema, self.version);
         let record =

@@ -203,7 +203,7 @@ impl RawTable {
     /// Returns whether a put takes anything from the old row: its index entries, or its unknown
     /// fields.
     fn put_reads_row(&self) -> Result<bool, Error> {
-        Ok(self.version()?.is_some() && (self.recode.is_some() || !self.seal().is_empty()))
+        Ok(self.version()? > 0 && (self.recode.is_some() || !self.seal().is_empty()))
     }
 
     /// Sets or deletes a row. Returns whether the row existed, or `false` for a put that need not
@@ -226,7 +226,7 @@ impl RawTable {
 
         let may_outlive_row = !self.seal().is_empty() && matches!(expiry, Expiry::After(_));
         let starts_expiry =
-            may_outlive_row && !schema.expiring && self.version()? == Some(schema.version);
+            may_outlive_row && !schema.expiring && self.version()? == schema.version;
         schema.expiring |= starts_expiry;
 
         let (edits, is_complete) =
@@ -350,7 +350,7 @@ impl RawTable {
             return Ok((admitted, record.version()));
         }
 
-        let mut admitted = self.admit(tx, self.writer_version()?).await?;
+        let mut admitted = self.admit(tx).await?;
         if admitted.schema.contended.take_if(|hash| *hash == crc32fast::hash(key)).is_some() {
             // The commit ends the pause for all writers, because the upgrade may have died.
             admitted.is_changed = true;
