@@ -30,8 +30,7 @@
 //!   layout   the keys of rows and index entries
 //!   witness  rows that stand for the schema record in other partitions
 //!   hints    what a handle remembers from its earlier writes
-//!   lifetimes  the TTLs of index entries
-//!   expiry   when a key expires after a put
+//!   expiry   when a row and its index entries expire
 //!   announcement  keeps puts of Kontiki 0.1.13 from erasing fields
 //!   stored_key  which table a stored key belongs to
 //!   key_like the borrowed forms of keys
@@ -55,7 +54,6 @@ mod index;
 mod insert;
 mod key_like;
 mod layout;
-mod lifetimes;
 mod mirror;
 mod oversized;
 mod query;
@@ -262,15 +260,10 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         let raw = &self.0.raw;
         let change = move |row: &Row| {
             let (key, old) = table.row(&row.key, &row.value)?;
-            let new = panics::catch(|| change(&key, old).map_err(|why| why.to_string()))
-                .unwrap_or_else(Err);
-            let failed = |why| {
-                raw.invalid(
-                    &row.key,
-                    &format!("cannot be upgraded: {why}; correct it, and upgrade again"),
-                )
-            };
-            table.encode(Key::new(&row.key), &new.map_err(failed)?).map(|(_, value)| value)
+            let new = panics::catch(|| change(&key, old).map_err(|why| why.to_string())).flatten();
+            let failed = |why| format!("cannot be upgraded: {why}; correct it, and upgrade again");
+            let new = new.map_err(|why| raw.invalid(&row.key, &failed(why)))?;
+            table.encode(Key::new(&row.key), &new).map(|(_, value)| value)
         };
         TableUpgrade::new(raw, Arc::new(change))
     }
@@ -286,7 +279,7 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         name: &str,
         value: impl Fn(&V) -> I + Send + Sync + 'static,
     ) -> Result<Index<I, K, V>, Error> {
-        Index::declare(&self.0, name, false, false, move |row| [value(row)])
+        Index::declare(&self.0, name, false, false, move |_, row| Ok([value(row)]))
     }
 
     /// Like [`Table::index`], but no two rows may have the same value. `None` is a value like any
@@ -296,7 +289,7 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         name: &str,
         value: impl Fn(&V) -> I + Send + Sync + 'static,
     ) -> Result<UniqueIndex<I, K, V>, Error> {
-        Index::declare(&self.0, name, true, false, move |row| [value(row)]).map(UniqueIndex)
+        Index::declare(&self.0, name, true, false, move |_, row| Ok([value(row)])).map(UniqueIndex)
     }
 
     /// Like [`Table::index`], but with any number of values for each row, such as a list of tags or
@@ -306,7 +299,7 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         name: &str,
         values: impl Fn(&V) -> Values + Send + Sync + 'static,
     ) -> Result<Index<I, K, V>, Error> {
-        Index::declare(&self.0, name, false, true, values)
+        Index::declare(&self.0, name, false, true, move |_, row| Ok(values(row)))
     }
 
     /// Like [`Table::multi_index`], but no two rows may have a value in common.
@@ -315,7 +308,7 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         name: &str,
         values: impl Fn(&V) -> Values + Send + Sync + 'static,
     ) -> Result<UniqueIndex<I, K, V>, Error> {
-        Index::declare(&self.0, name, true, true, values).map(UniqueIndex)
+        Index::declare(&self.0, name, true, true, move |_, row| Ok(values(row))).map(UniqueIndex)
     }
 
     /// Like [`Table::index`], but `value` also receives the row's key. A many-to-many relation is a
@@ -361,6 +354,10 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
     /// direct write to this key bypasses the indexes.
     pub fn stored_key<Q: KeyLike<K> + ?Sized>(&self, key: &Q) -> Key {
         self.0.raw.rows.with(key)
+    }
+
+    fn encode<Q: KeyLike<K> + ?Sized>(&self, key: &Q, value: &V) -> Result<(Bytes, Bytes), Error> {
+        self.0.encode(self.stored_key(key), value)
     }
 
     /// Returns a handle whose gets and queries come from the embedded node's own replica, as with
@@ -441,7 +438,7 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
     /// stores NaN and infinity as `null`, so they are rejected in a plain float field, and read
     /// back as `None` in an optional one.
     pub async fn put<Q: KeyLike<K> + ?Sized>(&self, key: &Q, value: &V) -> Result<(), Error> {
-        self.0.raw.put(None, Expiry::Never, self.0.encode(self.stored_key(key), value)?).await
+        self.0.raw.put(None, Expiry::Never, self.encode(key, value)?).await
     }
 
     /// Like [`Table::put`], but inside a transaction. After an error, the transaction's writes are
@@ -456,17 +453,13 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         key: &Q,
         value: &V,
     ) -> Result<(), Error> {
-        self.0.raw.put(Some(tx), Expiry::Never, self.0.encode(self.stored_key(key), value)?).await
+        self.0.raw.put(Some(tx), Expiry::Never, self.encode(key, value)?).await
     }
 
     /// Like [`Table::put`], but fails with `ErrorKind::ConditionFailed` if the row exists.
     #[doc(alias = "create", alias = "put_if_absent")]
     pub async fn insert<Q: KeyLike<K> + ?Sized>(&self, key: &Q, value: &V) -> Result<(), Error> {
-        self.0
-            .raw
-            .put_if(Version::ZERO, self.0.encode(self.stored_key(key), value)?)
-            .await
-            .map(drop)
+        self.0.raw.put_if(Version::ZERO, self.encode(key, value)?).await.map(drop)
     }
 
     /// Like [`Table::insert`], but inside a transaction.
@@ -476,7 +469,7 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         key: &Q,
         value: &V,
     ) -> Result<(), Error> {
-        self.0.raw.put_if_in(tx, Version::ZERO, self.0.encode(self.stored_key(key), value)?).await
+        self.0.raw.put_if_in(tx, Version::ZERO, self.encode(key, value)?).await
     }
 
     /// Inserts any number of rows in constant memory, and returns how many were new. A row that
@@ -492,8 +485,7 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         &'a self,
         rows: impl IntoIterator<Item = (Q, Value), IntoIter: Send + 'a>,
     ) -> BoxFuture<'a, Result<u64, Error>> {
-        let encode =
-            |(key, value): (Q, Value)| self.0.encode(self.stored_key(&key), value.borrow());
+        let encode = |(key, value): (Q, Value)| self.encode::<Q>(&key, value.borrow());
         self.0.raw.insert_many(Box::new(rows.into_iter().map(encode).fuse()))
     }
 
@@ -507,7 +499,7 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         version: Version,
         value: &V,
     ) -> Result<Version, Error> {
-        self.0.raw.put_if(version, self.0.encode(self.stored_key(key), value)?).await
+        self.0.raw.put_if(version, self.encode(key, value)?).await
     }
 
     /// Reads a row, changes it and writes it back atomically. Returns the new value, or `None` if
@@ -528,14 +520,18 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
             let Some(row) = table.raw.read_for_write(tx, &Bytes::from(&key)).await? else {
                 return Ok(None);
             };
-            let change_row = || table.changed(key, &row, change);
+            let change_row = || {
+                let mut value = table.value(&row.key, &row.value)?;
+                change(&mut value);
+                table.encode(key, &value).map(|encoded| (value, encoded))
+            };
             let (value, encoded) = if tx.is_guessing() {
                 // A panic for an outdated row is not the outcome of this call.
                 panics::catch(change_row).map_err(|why| table.raw.invalid(&row.key, &why))??
             } else {
                 change_row()?
             };
-            table.raw.write_back(tx, encoded).await?;
+            table.raw.put(Some(tx), Expiry::Unchanged, encoded).await?;
             Ok(Some(value))
         });
         Ok(updated.await?.0)
@@ -562,7 +558,7 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         key: &Q,
         value: &V,
     ) -> Result<(), Error> {
-        self.0.raw.put(None, Expiry::After(ttl), self.0.encode(self.stored_key(key), value)?).await
+        self.0.raw.put(None, Expiry::After(ttl), self.encode(key, value)?).await
     }
 
     /// Like [`Table::put_for`], but inside a transaction.
@@ -573,10 +569,7 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         key: &Q,
         value: &V,
     ) -> Result<(), Error> {
-        self.0
-            .raw
-            .put(Some(tx), Expiry::After(ttl), self.0.encode(self.stored_key(key), value)?)
-            .await
+        self.0.raw.put(Some(tx), Expiry::After(ttl), self.encode(key, value)?).await
     }
 
     /// Replaces a row without changing when it expires. Fails with `ErrorKind::ConditionFailed` if
@@ -586,7 +579,7 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         key: &Q,
         value: &V,
     ) -> Result<(), Error> {
-        self.0.raw.put(None, Expiry::Unchanged, self.0.encode(self.stored_key(key), value)?).await
+        self.0.raw.put(None, Expiry::Unchanged, self.encode(key, value)?).await
     }
 
     /// Like [`Table::put_keeping_ttl`], but inside a transaction.
@@ -596,10 +589,7 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         key: &Q,
         value: &V,
     ) -> Result<(), Error> {
-        self.0
-            .raw
-            .put(Some(tx), Expiry::Unchanged, self.0.encode(self.stored_key(key), value)?)
-            .await
+        self.0.raw.put(Some(tx), Expiry::Unchanged, self.encode(key, value)?).await
     }
 
     /// Deletes a row and its index entries. Returns whether the row existed.

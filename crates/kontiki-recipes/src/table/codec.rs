@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki_client::Key;
-use kontiki_types::{Error, Row};
+use kontiki_types::Error;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -60,28 +60,15 @@ impl<K, V: 'static> Typed<K, V> {
 
     /// Returns the key and the value to store. Rejects a value that no reader could decode.
     pub(super) fn encode(&self, key: Key, value: &V) -> Result<(Bytes, Bytes), Error> {
-        match guarded(|| {
+        let encoded = guarded(|| {
             self.codec.encode(value).and_then(|bytes| self.codec.decode(&bytes).map(|_| bytes))
-        }) {
-            Ok(bytes) => Ok((key.into(), bytes.into())),
-            Err(why) => Err(self.raw.invalid(
-                key.as_ref(),
-                &format!("cannot be encoded so that it decodes again: {why}; correct the value"),
-            )),
-        }
-    }
-
-    /// Passes a row through `change`, and returns the new value together with the result of
-    /// [`Typed::encode`].
-    pub(super) fn changed(
-        &self,
-        key: Key,
-        row: &Row,
-        change: impl FnOnce(&mut V),
-    ) -> Result<(V, (Bytes, Bytes)), Error> {
-        let mut value = self.value(&row.key, &row.value)?;
-        change(&mut value);
-        self.encode(key, &value).map(|encoded| (value, encoded))
+        });
+        let bytes = encoded.map_err(|why| {
+            let why =
+                format!("cannot be encoded so that it decodes again: {why}; correct the value");
+            self.raw.invalid(key.as_ref(), &why)
+        })?;
+        Ok((key.into(), bytes.into()))
     }
 
     pub(super) fn key(&self, key: &[u8]) -> Result<K, Error> {

@@ -46,17 +46,7 @@ pub struct Mismatch<K> {
 }
 
 impl<I: EncodeKey, K: 'static, V: 'static> Index<I, K, V> {
-    pub(super) fn declare<Values: IntoIterator<Item = I>>(
-        table: &Arc<Typed<K, V>>,
-        name: &str,
-        is_unique: bool,
-        is_multi: bool,
-        values: impl Fn(&V) -> Values + Send + Sync + 'static,
-    ) -> Result<Self, Error> {
-        Self::new(table, name, is_unique, is_multi, move |_, value| Ok(values(value)))
-    }
-
-    /// Like [`Index::declare`], for a function that also takes the row's key.
+    /// Like [`Index::declare`], for a function that takes the typed key.
     pub(super) fn declare_with_key<Values: IntoIterator<Item = I>>(
         table: &Arc<Typed<K, V>>,
         name: &str,
@@ -66,12 +56,13 @@ impl<I: EncodeKey, K: 'static, V: 'static> Index<I, K, V> {
     ) -> Result<Self, Error> {
         let rows = table.raw.rows.clone();
         let decode_key = table.decode_key;
-        Self::new(table, name, is_unique, is_multi, move |key, value| {
+        Self::declare(table, name, is_unique, is_multi, move |key, value| {
             Ok(values(&decode_key(&rows, key)?, value))
         })
     }
 
-    fn new<Values: IntoIterator<Item = I>>(
+    /// `values` takes the stored key and the value of a row.
+    pub(super) fn declare<Values: IntoIterator<Item = I>>(
         table: &Arc<Typed<K, V>>,
         name: &str,
         is_unique: bool,

@@ -14,7 +14,6 @@ use kontiki_client::{Transaction, copied};
 use kontiki_types::{Error, ErrorKind, ReadLevel, Row, Version};
 use tokio::time::Instant;
 
-use super::expiry::Expiry;
 use super::layout::{Boxed, RawIndex, RawTable, Span};
 use super::read::{Fetcher, PAGE_KEYS_MAX, Source};
 
@@ -267,14 +266,14 @@ impl RawTable {
     }
 
     /// Corrects a mismatch, and returns whether it still existed.
-    async fn repair(&self, index: &RawIndex, mismatch: &RawMismatch) -> Result<bool, Error> {
+    async fn repair(&self, index: &Arc<RawIndex>, mismatch: &RawMismatch) -> Result<bool, Error> {
         self.client.transact(async |tx| self.repair_in(tx, index, mismatch).await).await
     }
 
     async fn repair_in(
         &self,
         tx: &mut Transaction,
-        index: &RawIndex,
+        index: &Arc<RawIndex>,
         mismatch: &RawMismatch,
     ) -> Result<bool, Error> {
         // Another version may have an index of the same name but of the other kind, whose entries
@@ -290,22 +289,19 @@ impl RawTable {
         }
 
         let Some(row) = tx.get(row_key.clone()).await? else { return Ok(false) };
-        let entries =
-            self.storable_entries(index, row_key, &*self.decode(index, row_key, &row.value)?)?;
-        if !entries.contains(entry_key) {
+        let edits = self.kept_entries([index], row_key, &row.value)?;
+        let Some(mut edit) = edits.into_iter().find(|edit| edit.entry_key == entry_key) else {
             return Ok(false);
-        }
+        };
 
         match self.owner_in(tx, index, entry_key).await? {
             Some(owner) if owner.key == row_key => Ok(false),
             Some(owner) => Err(self.duplicate(index, row_key, &owner.key)),
             None => {
-                let expiry = if admitted.schema.expiring {
-                    self.remaining_expiry(tx, row_key).await?
-                } else {
-                    Expiry::Never
-                };
-                expiry.put_in(tx, entry_key.clone(), self.pointer(row_key));
+                if admitted.schema.expiring {
+                    edit.expiry = self.remaining_expiry(tx, row_key).await?;
+                }
+                self.apply(tx, edit);
                 Ok(true)
             }
         }

@@ -259,20 +259,16 @@ impl Upgrade<'_> {
         let has_begun = table.has_begun_upgrade(&schema, self.version);
         let record =
             tx.row_before_writes(&table.schema_key).map_or(Version::ZERO, |record| record.version);
-        let step = match stage.position.clone() {
-            Some(position) if has_begun && self.seen.as_ref() != Some(&position) => {
-                Step::Overtaken(position)
-            }
+        let step = match stage.position.clone().filter(|_| has_begun) {
+            None => Step::Advanced(self.begin(tx, &mut schema, &stage).await?, 0),
+            Some(position) if self.seen.as_ref() != Some(&position) => Step::Overtaken(position),
             // An upgrade revokes the witnesses before it moves the position beyond the first row.
             Some(position)
-                if has_begun
-                    && position.next == table.rows.as_ref()
-                    && record != self.revoked_after =>
+                if position.next == table.rows.as_ref() && record != self.revoked_after =>
             {
                 Step::Revoked(record)
             }
-            Some(position) if has_begun => self.advance(tx, &mut schema, position).await?,
-            _ => Step::Advanced(self.begin(tx, &mut schema, &stage).await?, 0),
+            Some(position) => self.advance(tx, &mut schema, position).await?,
         };
         match &step {
             Step::Advanced(position, _) => tx.put(position_key, position.encode()),
@@ -370,11 +366,8 @@ impl Upgrade<'_> {
         let Page { rows: page, next, version } =
             self.page(start.max(position.next.clone()), end, self.page_keys).await?;
         if let Some(first) = page.first().filter(|_| self.conflicts >= CONFLICTS_MAX) {
-            let contended = Some(crc32fast::hash(&if in_rows {
-                first.key.clone()
-            } else {
-                table.target(first)
-            }));
+            let row_key = if in_rows { first.key.clone() } else { table.target(first) };
+            let contended = Some(crc32fast::hash(&row_key));
             if contended != paused {
                 schema.contended = contended;
                 return Ok(Step::PausedWriters);

@@ -59,10 +59,8 @@ impl RawTable {
         Box::pin(async move {
             if let Some(tx) = tx {
                 self.check_namespace(tx)?;
-                return self
-                    .replace_in(tx, &key, Some(value), expiry, Unknown::Keep)
-                    .await
-                    .map(drop);
+                self.replace_in(tx, &key, Some(value), expiry, Unknown::Keep).await?;
+                return Ok(());
             }
 
             let put = self.write(&key, async |tx| {
@@ -105,10 +103,9 @@ impl RawTable {
                 (Some(_), Version::ZERO) => {
                     "already exists; choose another key, or replace the row with `put`".to_owned()
                 }
-                (Some(row), _) if row.version != expected => {
+                (Some(Row { version, .. }), _) if version != expected => {
                     format!(
-                        "has version {}, not {expected}; read it again, and decide again",
-                        row.version
+                        "has version {version}, not {expected}; read it again, and decide again"
                     )
                 }
                 (None, _) if expected != Version::ZERO => {
@@ -116,10 +113,8 @@ impl RawTable {
                 }
                 (row, _) => {
                     let expiry = if row.is_some() { Expiry::Unchanged } else { Expiry::Never };
-                    return self
-                        .replace_in(tx, &key, Some(value), expiry, Unknown::Keep)
-                        .await
-                        .map(drop);
+                    self.replace_in(tx, &key, Some(value), expiry, Unknown::Keep).await?;
+                    return Ok(());
                 }
             };
             Err(Error::new(ErrorKind::ConditionFailed, format!("{} {why}", self.describe(&key))))
@@ -136,17 +131,6 @@ impl RawTable {
         Box::pin(async move {
             self.prefetch(tx, &key, true).await?;
             tx.get(key).await
-        })
-    }
-
-    /// Writes a row that [`RawTable::read_for_write`] has found. It keeps its TTL.
-    pub(super) fn write_back<'a>(
-        &'a self,
-        tx: &'a mut Transaction,
-        (key, value): (Bytes, Bytes),
-    ) -> Boxed<'a, bool> {
-        Box::pin(async move {
-            self.replace_in(tx, &key, Some(value), Expiry::Unchanged, Unknown::Keep).await
         })
     }
 

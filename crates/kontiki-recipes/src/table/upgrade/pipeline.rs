@@ -50,11 +50,8 @@ impl Upgrade<'_> {
     /// Continues from a position among the rows, until the last row is done.
     pub(super) async fn pipeline(&mut self, mut position: Position) -> Result<(), Error> {
         let table = self.table;
-        let record = table
-            .client
-            .get(table.schema_key.clone())
-            .await?
-            .ok_or_else(|| unsuitable("the record is gone"))?;
+        let record = table.client.get(&table.schema_key).await?;
+        let record = record.ok_or_else(|| unsuitable("the record is gone"))?;
         let admitted = table.admit_record(&record, self.version)?;
         if admitted.is_changed
             || admitted.schema.contended.is_some()
