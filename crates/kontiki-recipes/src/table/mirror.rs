@@ -160,7 +160,9 @@ impl<K: EncodeKey, V: 'static> TableMirror<K, V> {
     }
 
     fn decode(&self, span: Span) -> Result<Vec<(K, V)>, Error> {
-        let rows = self.state.borrow().select(span)?;
+        let copy = |(key, (value, _)): (&Bytes, &(Bytes, Version))| (key.clone(), value.clone());
+        let rows: Vec<_> =
+            self.state.borrow().rows()?.range(span.start..span.end).map(copy).collect();
         rows.iter().map(|(key, value)| self.table.row(key, value)).collect()
     }
 }
@@ -190,10 +192,8 @@ impl State {
         loop {
             apply(&mut rows, &update);
             if let Some(age) = update.age {
-                return Ok((
-                    Self { rows: Ok(rows), updated: (Instant::now(), age) },
-                    update.mark.version(),
-                ));
+                let state = Self { rows: Ok(rows), updated: (Instant::now(), age) };
+                return Ok((state, update.mark.version()));
             }
             update = next_update(watch).await?;
         }
@@ -201,14 +201,6 @@ impl State {
 
     fn rows(&self) -> Result<&Rows, Error> {
         self.rows.as_ref().map_err(Error::clone)
-    }
-
-    fn select(&self, span: Span) -> Result<Vec<(Bytes, Bytes)>, Error> {
-        Ok(self
-            .rows()?
-            .range(span.start..span.end)
-            .map(|(key, (value, _))| (key.clone(), value.clone()))
-            .collect())
     }
 }
 

@@ -230,14 +230,6 @@ impl Lookup {
         Ok(items)
     }
 
-    pub(super) async fn count(mut self, source: &mut Source<'_>) -> Result<u64, Error> {
-        let mut count = 0;
-        while self.next(source).await?.is_some() {
-            count += 1;
-        }
-        Ok(count)
-    }
-
     async fn scan(&mut self, source: &mut Source<'_>) -> Result<(), Error> {
         let wanted = self.span.limit.saturating_add(self.skipped).min(PAGE_KEYS_MAX as u64);
         let entries = source.scan(self.span.options().limit(wanted)).await?;

@@ -213,7 +213,9 @@ impl RawQuery {
     fn count_in<'a>(&'a self, mut source: Source<'a>) -> Boxed<'a, u64> {
         Box::pin(async move {
             match Lookup::of(self, &mut source).await? {
-                Some(lookup) if !lookup.is_exact => lookup.count(&mut source).await,
+                Some(lookup) if !lookup.is_exact => {
+                    Ok(lookup.collect(&mut source, |_, _| ()).await?.len() as u64)
+                }
                 _ => source.count(self.span.clone()).await,
             }
         })

@@ -7,16 +7,16 @@
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
 use futures::future::try_join;
 use kontiki_client::WriteBatch;
-use kontiki_types::{Error, ErrorKind, Row, limits};
+use kontiki_types::{Error, ErrorKind, limits};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
 use super::{Position, Upgrade};
 use crate::table::entries::{Action, Edit};
 use crate::table::expiry::Expiry;
+use crate::table::layout::RawIndex;
 use crate::table::read::{Fetcher, Source};
 use crate::table::schema::Schema;
 
@@ -31,15 +31,6 @@ struct Planned {
     batch: WriteBatch,
     next: Position,
     rewritten: u64,
-}
-
-/// The results of the application's function for the rows of a page.
-#[derive(Default)]
-struct Changes {
-    rows: Vec<(Bytes, Bytes)>,
-    edits: Vec<Edit>,
-    /// The first row for which the page had no room.
-    left_from: Option<Bytes>,
 }
 
 fn unsuitable(why: &str) -> Error {
@@ -89,9 +80,30 @@ impl Upgrade<'_> {
 
         let start = position.next.clone();
         let page = self.page(start.clone(), self.table.rows.range().1, PAGE_ROWS_MAX).await?;
-        let Changes { rows, edits, left_from } =
-            self.change_rows(schema, page.rows, &position.changed_until)?;
-        let end = left_from.unwrap_or(page.next);
+        let mut end = page.next;
+        let mut rows = Vec::new();
+        let mut edits = Vec::new();
+        let mut bytes = 0;
+        for row in page.rows {
+            if edits.len() >= PAGE_EDITS_MAX || bytes >= PAGE_BYTES_MAX {
+                end = row.key;
+                break;
+            }
+
+            // The record and the rehearsal prove that some entries exist.
+            let is_proven =
+                |index: &RawIndex| row.version <= self.verdicts.at && self.is_exact(schema, index);
+            let value = self.call.new_value(&row, &position.changed_until)?;
+            for edit in self.call.edits(&row, &value, is_proven)? {
+                // A unique entry appears in a condition and in an operation.
+                bytes += 2 * edit.entry_key.len() + row.key.len();
+                edits.push(edit);
+            }
+            if value != row.value {
+                bytes += row.key.len() + value.len();
+                rows.push((row.key, value));
+            }
+        }
 
         let expiring = self.table.client.lifetimes(start.clone(), end.clone(), page.version);
         let (expiring, mut batch) = try_join(expiring, self.entries(schema, edits)).await?;
@@ -109,38 +121,6 @@ impl Upgrade<'_> {
 
         let batch = batch.if_unchanged(start, end.clone(), page.version);
         Ok(Some(Planned { batch, next: self.after_rows(position, end), rewritten }))
-    }
-
-    fn change_rows(
-        &self,
-        schema: &Schema,
-        rows: Vec<Row>,
-        changed_until: &Bytes,
-    ) -> Result<Changes, Error> {
-        let mut changes = Changes::default();
-        let mut bytes = 0;
-        for row in rows {
-            if changes.edits.len() >= PAGE_EDITS_MAX || bytes >= PAGE_BYTES_MAX {
-                changes.left_from = Some(row.key);
-                break;
-            }
-
-            // The record and the rehearsal prove that some entries exist.
-            let is_rehearsed = row.version <= self.verdicts.at;
-            let value = self.call.new_value(&row, changed_until)?;
-            let edits = self
-                .call
-                .edits(&row, &value, |index| is_rehearsed && self.is_exact(schema, index))?;
-            // A unique entry appears in a condition and in an operation.
-            bytes +=
-                edits.iter().map(|edit| 2 * edit.entry_key.len() + row.key.len()).sum::<usize>();
-            changes.edits.extend(edits);
-            if value != row.value {
-                bytes += row.key.len() + value.len();
-                changes.rows.push((row.key, value));
-            }
-        }
-        Ok(changes)
     }
 
     /// Returns the changes of the index entries. An entry that points to its row stays as long as
