@@ -55,7 +55,7 @@ pub struct EtcdImport {
     pub from_key: Option<PathBuf>,
     /// An etcd user with the role root, or at least one that may read all keys; the environment
     /// variable keeps the password out of the process list
-    #[arg(long, env = "KONTIKI_FROM_USER", hide_env_values = true, value_name = "NAME:PASSWORD")]
+    #[arg(long, env = "KONTIKI_FROM_USER", value_name = "NAME:PASSWORD")]
     pub from_user: Option<String>,
     /// Import no users and roles, and copy the keys of a protected etcd even into a cluster that
     /// every caller may read

@@ -25,7 +25,6 @@ pub struct LocalArgs {
         long,
         global = true,
         env = "KONTIKI_CLUSTER_DIR",
-        hide_env_values = true,
         default_value = DEFAULT_DIR,
         value_parser = paths::parser(),
         value_name = "DIR"
@@ -150,19 +149,12 @@ pub struct ClusterArgs {
     #[arg(
         long,
         env = "KONTIKI_BASE_PORT",
-        hide_env_values = true,
         value_parser = amounts::within::<1, 65517>,
         value_name = "PORT"
     )]
     pub base_port: Option<u32>,
     /// The kontiki program that the nodes run [default: this one]
-    #[arg(
-        long,
-        env = "KONTIKI_BIN",
-        hide_env_values = true,
-        value_parser = paths::parser(),
-        value_name = "FILE"
-    )]
+    #[arg(long, env = "KONTIKI_BIN", value_parser = paths::parser(), value_name = "FILE")]
     pub program: Option<PathBuf>,
     /// Serve etcd's API: node 1 on this port, and the other nodes on the next ones; kept for later
     /// starts [without a port: 2379]
@@ -187,13 +179,7 @@ pub struct ClusterArgs {
 #[derive(Debug, Args)]
 pub struct NodeArgs {
     /// The kontiki program that the node runs [default: the one that it ran before, or this one]
-    #[arg(
-        long,
-        env = "KONTIKI_BIN",
-        hide_env_values = true,
-        value_parser = paths::parser(),
-        value_name = "FILE"
-    )]
+    #[arg(long, env = "KONTIKI_BIN", value_parser = paths::parser(), value_name = "FILE")]
     pub program: Option<PathBuf>,
     /// Options of `kontiki server` for this node, instead of the cluster's, such as `-- --zone b`;
     /// kept until others are given

@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{ArgGroup, Args, Parser, Subcommand, ValueEnum};
+use clap::{Arg, ArgGroup, Args, Parser, Subcommand, ValueEnum};
 use kontiki::admin::PartitionId;
 use kontiki::{Level, ReadLevel, limits};
 
@@ -63,6 +63,7 @@ Start three nodes instead:
 #[derive(Debug, Parser)]
 #[command(name = "kontiki", version = env!("PROGRAM_VERSION_LINE"))]
 #[command(after_help = AFTER_HELP, disable_help_subcommand = true, max_term_width = 110)]
+#[command(mut_args = hide_variable, mut_subcommands = hide_variables)]
 pub struct LowArgs {
     /// Options that every command takes.
     #[command(flatten)]
@@ -73,6 +74,15 @@ pub struct LowArgs {
     /// What to do.
     #[command(subcommand)]
     pub command: Command,
+}
+
+/// Keeps the value of an argument's variable out of the help, because it may be a credential.
+fn hide_variable(arg: Arg) -> Arg {
+    arg.hide_env_values(true)
+}
+
+fn hide_variables(command: clap::Command) -> clap::Command {
+    command.mut_args(hide_variable).mut_subcommands(hide_variables)
 }
 
 /// Options that every command takes, before or after its name.
@@ -86,7 +96,6 @@ pub struct Global {
         help_heading = CLIENT_OPTIONS,
         global = true,
         env = "KONTIKI_ENDPOINTS",
-        hide_env_values = true,
         default_value = "127.0.0.1:7601",
         value_parser = addresses::list,
         value_name = "ADDRS"
@@ -100,7 +109,6 @@ pub struct Global {
         global = true,
         help_heading = CLIENT_OPTIONS,
         env = "KONTIKI_NAMESPACE",
-        hide_env_values = true,
         value_parser = namespace::name,
         value_name = "NAME"
     )]
@@ -111,7 +119,6 @@ pub struct Global {
         global = true,
         help_heading = CLIENT_OPTIONS,
         env = "KONTIKI_TIMEOUT",
-        hide_env_values = true,
         default_value = "10s",
         value_parser = amounts::duration,
         value_name = "TIME"
@@ -127,7 +134,6 @@ pub struct Global {
         short,
         global = true,
         env = "KONTIKI_OUTPUT",
-        hide_env_values = true,
         default_value = "table",
         value_parser = OneOf::<OutputFormat>::words(),
         value_name = "FORMAT"
@@ -145,14 +151,13 @@ pub struct Global {
     pub encoding: Encoding,
     /// Log level on stderr, or a filter such as info,kontiki_raft=debug
     /// [default: info,openraft=error for server, warn for the others]
-    #[arg(long, global = true, env = "KONTIKI_LOG", hide_env_values = true, value_name = "FILTER")]
+    #[arg(long, global = true, env = "KONTIKI_LOG", value_name = "FILTER")]
     pub log: Option<String>,
     /// Log format [default: text]
     #[arg(
         long,
         global = true,
         env = "KONTIKI_LOG_FORMAT",
-        hide_env_values = true,
         value_parser = OneOf::<LogFormat>::words(),
         value_name = "FORMAT"
     )]

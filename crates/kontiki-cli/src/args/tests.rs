@@ -16,6 +16,13 @@ fn the_definition_is_consistent() {
 }
 
 #[test]
+fn the_help_shows_the_value_of_no_variable() {
+    for arg in options(&LowArgs::command()) {
+        assert!(arg.is_hide_env_values_set(), "{}", arg.get_id());
+    }
+}
+
+#[test]
 fn global_options_stand_before_or_after_the_command() {
     for line in ["-o json --endpoints a:1,b:2 get k", "get k -o JSON --endpoints a:1,http://b:2/"] {
         let args = parse(line).expect(line);

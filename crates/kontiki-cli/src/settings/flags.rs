@@ -7,8 +7,8 @@
 use std::ffi::OsString;
 use std::path::Path;
 
-use clap::ValueHint::FilePath;
-use clap::{Args, ValueEnum};
+use clap::ValueHint::{DirPath, FilePath};
+use clap::{Arg, Args, ValueEnum};
 use serde::Deserialize;
 
 use super::file::{self, Mention, SettingList, SettingValue};
@@ -47,251 +47,187 @@ macro_rules! server_settings {
     };
 }
 
+trait Switch {
+    /// Makes a flag take a boolean value, which is true if it is left out.
+    fn switch(self) -> Self;
+}
+
+impl Switch for Arg {
+    fn switch(self) -> Self {
+        self.num_args(0..=1).default_missing_value("true").value_name("BOOL")
+    }
+}
+
 server_settings! {
     /// A TOML file with the settings below, named as the flags are: node_id = 1
-    #[arg(
-        long,
-        env = "KONTIKI_CONFIG",
-        hide_env_values = true,
-        value_name = "FILE",
-        value_hint = clap::ValueHint::FilePath
-    )]
+    #[arg(long, env = "KONTIKI_CONFIG", value_name = "FILE", value_hint = FilePath)]
     pub config: Option<OsString>,
     /// Data directory of this node; created if it does not exist
-    #[arg(
-        long,
-        env = "KONTIKI_DATA",
-        hide_env_values = true,
-        value_name = "DIR",
-        value_hint = clap::ValueHint::DirPath
-    )]
+    #[arg(long, env = "KONTIKI_DATA", value_name = "DIR", value_hint = DirPath)]
     pub data: Option<OsString> => SettingValue,
     /// Id of this node in --members, from 1 [default: the entry with this node's address]
-    #[arg(long, env = "KONTIKI_NODE_ID", hide_env_values = true, value_name = "N")]
+    #[arg(long, env = "KONTIKI_NODE_ID", value_name = "N")]
     pub node_id: Option<String> => SettingValue or "node-id",
     /// Address to serve gRPC on, for clients and other nodes; with https:// it accepts only TLS
     /// [default: 127.0.0.1:7601]
-    #[arg(long, env = "KONTIKI_LISTEN", hide_env_values = true, value_name = "ADDR")]
+    #[arg(long, env = "KONTIKI_LISTEN", value_name = "ADDR")]
     pub listen: Option<String> => SettingValue,
     /// Address at which others reach this node, if it differs from --listen
-    #[arg(long, env = "KONTIKI_ADVERTISE", hide_env_values = true, value_name = "ADDR")]
+    #[arg(long, env = "KONTIKI_ADVERTISE", value_name = "ADDR")]
     pub advertise: Option<String> => SettingValue,
     /// Address to serve /metrics, /livez, /readyz and the console on; with https:// it accepts only
     /// TLS [default: not served]
-    #[arg(long, env = "KONTIKI_HTTP", hide_env_values = true, value_name = "ADDR")]
+    #[arg(long, env = "KONTIKI_HTTP", value_name = "ADDR")]
     pub http: Option<String> => SettingValue,
     /// More host names under which browsers reach the console of --http: NAME,NAME,...
     /// [default: IP addresses, localhost and the node's own names]
-    #[arg(long, env = "KONTIKI_CONSOLE_HOSTS", hide_env_values = true, value_name = "NAMES")]
+    #[arg(long, env = "KONTIKI_CONSOLE_HOSTS", value_name = "NAMES")]
     pub console_hosts: Vec<String> => SettingList or "console-hosts",
     /// Addresses to serve the etcd API on, such as 127.0.0.1:2379,10.0.0.1:2379; one with https://
     /// accepts only TLS [default: not served]
-    #[arg(long, env = "KONTIKI_ETCD", hide_env_values = true, value_name = "ADDRS")]
+    #[arg(long, env = "KONTIKI_ETCD", value_name = "ADDRS")]
     pub etcd: Option<String> => SettingList,
     /// Addresses at which etcd clients reach this node
     /// [default: the first of --etcd that is not on loopback, or else its first]
-    #[arg(long, env = "KONTIKI_ETCD_ADVERTISE", hide_env_values = true, value_name = "ADDRS")]
+    #[arg(long, env = "KONTIKI_ETCD_ADVERTISE", value_name = "ADDRS")]
     pub etcd_advertise: Option<String> => SettingList or "etcd-advertise",
     /// Namespace that holds the keys of etcd clients, created if it does not exist; the same on
     /// every node [default: etcd]
-    #[arg(long, env = "KONTIKI_ETCD_NAMESPACE", hide_env_values = true, value_name = "NAME")]
+    #[arg(long, env = "KONTIKI_ETCD_NAMESPACE", value_name = "NAME")]
     pub etcd_namespace: Option<String> => SettingValue or "etcd-namespace",
     /// The etcd version that is reported to etcd clients [default: 3.5.33]
-    #[arg(long, env = "KONTIKI_ETCD_VERSION", hide_env_values = true, value_name = "VERSION")]
+    #[arg(long, env = "KONTIKI_ETCD_VERSION", value_name = "VERSION")]
     pub etcd_version: Option<String> => SettingValue or "etcd-version",
     /// Interval of progress notifications to idle etcd watchers; Kubernetes runs with 5s
     /// [default: 10m]
-    #[arg(long, env = "KONTIKI_ETCD_PROGRESS_EVERY", hide_env_values = true, value_name = "TIME")]
+    #[arg(long, env = "KONTIKI_ETCD_PROGRESS_EVERY", value_name = "TIME")]
     pub etcd_progress_every: Option<String> => SettingValue or "etcd-progress-every",
     /// Automatically compact etcd history older than this
     /// [default: only clients compact it, as in etcd]
-    #[arg(long, env = "KONTIKI_ETCD_COMPACT_AFTER", hide_env_values = true, value_name = "TIME")]
+    #[arg(long, env = "KONTIKI_ETCD_COMPACT_AFTER", value_name = "TIME")]
     pub etcd_compact_after: Option<String> => SettingValue or "etcd-compact-after",
     /// Automatically compact all etcd history but this many revisions, every 5m; with
     /// --etcd-compact-after, history stays while either keeps it [default: 0, which is off]
-    #[arg(long, env = "KONTIKI_ETCD_KEEP_REVISIONS", hide_env_values = true, value_name = "N")]
+    #[arg(long, env = "KONTIKI_ETCD_KEEP_REVISIONS", value_name = "N")]
     pub etcd_keep_revisions: Option<String> => SettingValue or "etcd-keep-revisions",
     /// Maximum number of operations in an etcd transaction; more than 65536 counts as that
     /// [default: 128]
-    #[arg(long, env = "KONTIKI_ETCD_MAX_TXN_OPS", hide_env_values = true, value_name = "N")]
+    #[arg(long, env = "KONTIKI_ETCD_MAX_TXN_OPS", value_name = "N")]
     pub etcd_max_txn_ops: Option<String> => SettingValue or "etcd-max-txn-ops",
     /// Maximum size of an etcd write request; more than 32MiB counts as that [default: 1.5MiB]
-    #[arg(
-        long,
-        env = "KONTIKI_ETCD_MAX_REQUEST_BYTES",
-        hide_env_values = true,
-        value_name = "BYTES"
-    )]
+    #[arg(long, env = "KONTIKI_ETCD_MAX_REQUEST_BYTES", value_name = "BYTES")]
     pub etcd_max_request_bytes: Option<String> => SettingValue or "etcd-max-request-bytes",
     /// Oldest TLS version that etcd clients may use, 1.2 or 1.3; all other ports require 1.3
     /// [default: 1.2]
-    #[arg(
-        long,
-        env = "KONTIKI_ETCD_TLS_MIN_VERSION",
-        hide_env_values = true,
-        value_name = "VERSION"
-    )]
+    #[arg(long, env = "KONTIKI_ETCD_TLS_MIN_VERSION", value_name = "VERSION")]
     pub etcd_tls_min_version: Option<String> => SettingValue or "etcd-tls-min-version",
     /// Origins of the web pages that may call --etcd from a browser: URL,..., * or none
     /// [default: none]
-    #[arg(long, env = "KONTIKI_ETCD_CORS", hide_env_values = true, value_name = "ORIGINS")]
+    #[arg(long, env = "KONTIKI_ETCD_CORS", value_name = "ORIGINS")]
     pub etcd_cors: Option<String> => SettingList or "etcd-cors",
     /// Time after which the unused token of an etcd client expires [default: 5m]
-    #[arg(long, env = "KONTIKI_ETCD_TOKEN_TTL", hide_env_values = true, value_name = "TIME")]
+    #[arg(long, env = "KONTIKI_ETCD_TOKEN_TTL", value_name = "TIME")]
     pub etcd_token_ttl: Option<String> => SettingValue or "etcd-token-ttl",
     /// Until `etcdctl auth enable`, give a token to every etcd client that sends a password,
     /// without checking it
-    #[arg(
-        long,
-        env = "KONTIKI_ETCD_ANY_PASSWORD",
-        hide_env_values = true,
-        num_args = 0..=1,
-        default_missing_value = "true",
-        value_name = "BOOL"
-    )]
+    #[arg(long, env = "KONTIKI_ETCD_ANY_PASSWORD", switch())]
     pub etcd_any_password: Option<String> => SettingValue or "etcd-any-password",
     /// Until `etcdctl auth enable`, let every client certificate of --tls-ca read and write all
     /// keys at --etcd, whatever its name; afterwards, accept no password without a certificate
-    #[arg(
-        long,
-        env = "KONTIKI_ETCD_ANY_CERTIFICATE",
-        hide_env_values = true,
-        num_args = 0..=1,
-        default_missing_value = "true",
-        value_name = "BOOL"
-    )]
+    #[arg(long, env = "KONTIKI_ETCD_ANY_CERTIFICATE", switch())]
     pub etcd_any_certificate: Option<String> => SettingValue or "etcd-any-certificate",
     /// Until `etcdctl auth enable`, let etcd clients without credentials make every call, even in a
     /// closed cluster
-    #[arg(
-        long,
-        env = "KONTIKI_ETCD_OPEN",
-        hide_env_values = true,
-        num_args = 0..=1,
-        default_missing_value = "true",
-        value_name = "BOOL"
-    )]
+    #[arg(long, env = "KONTIKI_ETCD_OPEN", switch())]
     pub etcd_open: Option<String> => SettingValue or "etcd-open",
     /// Certificate that etcd clients are shown, in PEM; reloaded when it changes
     /// [default: the node's]
-    #[arg(
-        long,
-        env = "KONTIKI_ETCD_CERT_FILE",
-        hide_env_values = true,
-        value_name = "FILE",
-        value_hint = FilePath
-    )]
+    #[arg(long, env = "KONTIKI_ETCD_CERT_FILE", value_name = "FILE", value_hint = FilePath)]
     pub etcd_cert_file: Option<OsString> => SettingValue or "etcd-cert-file",
     /// Private key of --etcd-cert-file in PEM [default: in the same file]
-    #[arg(
-        long,
-        env = "KONTIKI_ETCD_KEY_FILE",
-        hide_env_values = true,
-        value_name = "FILE",
-        value_hint = FilePath
-    )]
+    #[arg(long, env = "KONTIKI_ETCD_KEY_FILE", value_name = "FILE", value_hint = FilePath)]
     pub etcd_key_file: Option<OsString> => SettingValue or "etcd-key-file",
     /// CAs from which every etcd client with TLS needs a certificate; until `etcdctl auth enable`,
     /// its holder may make every call
-    #[arg(
-        long,
-        env = "KONTIKI_ETCD_TRUSTED_CA_FILE",
-        hide_env_values = true,
-        value_name = "FILE",
-        value_hint = FilePath
-    )]
+    #[arg(long, env = "KONTIKI_ETCD_TRUSTED_CA_FILE", value_name = "FILE", value_hint = FilePath)]
     pub etcd_trusted_ca_file: Option<OsString> => SettingValue or "etcd-trusted-ca-file",
     /// Take the common name of a certificate of --etcd-trusted-ca-file as the etcd user
-    #[arg(
-        long,
-        env = "KONTIKI_ETCD_CLIENT_CERT_AUTH",
-        hide_env_values = true,
-        num_args = 0..=1,
-        default_missing_value = "true",
-        value_name = "BOOL"
-    )]
+    #[arg(long, env = "KONTIKI_ETCD_CLIENT_CERT_AUTH", switch())]
     pub etcd_client_cert_auth: Option<String> => SettingValue or "etcd-client-cert-auth",
     /// Addresses that serve only etcd's metrics and health checks, without asking for a user
     /// [default: not served]
-    #[arg(long, env = "KONTIKI_ETCD_METRICS", hide_env_values = true, value_name = "ADDRS")]
+    #[arg(long, env = "KONTIKI_ETCD_METRICS", value_name = "ADDRS")]
     pub etcd_metrics: Option<String> => SettingList or "etcd-metrics",
     /// The nodes that create the cluster: HOST:PORT,... or 1=HOST:PORT,2=HOST:PORT,... The same on
     /// every node; one that is not listed joins them [default: this node alone]
-    #[arg(long, env = "KONTIKI_MEMBERS", hide_env_values = true, value_name = "ADDRS")]
+    #[arg(long, env = "KONTIKI_MEMBERS", value_name = "ADDRS")]
     pub members: Vec<String> => SettingList,
     /// Nodes of a running cluster, HOST:PORT,...: a node with an empty data directory joins it and
     /// is given an id. One that answers is enough
-    #[arg(long, env = "KONTIKI_JOIN", hide_env_values = true, value_name = "ADDRS")]
+    #[arg(long, env = "KONTIKI_JOIN", value_name = "ADDRS")]
     pub join: Vec<String> => SettingList,
     /// Failure domain of the node, such as a rack, or HOST@ZONE: replicas of a partition are placed
     /// in different zones where possible
-    #[arg(long, env = "KONTIKI_ZONE", hide_env_values = true, value_name = "NAME")]
+    #[arg(long, env = "KONTIKI_ZONE", value_name = "NAME")]
     pub zone: Option<String> => SettingValue,
     /// Zone whose nodes lead all partitions that have a healthy replica there; the same on every
     /// node [default: none]
-    #[arg(long, env = "KONTIKI_LEADER_ZONE", hide_env_values = true, value_name = "NAME")]
+    #[arg(long, env = "KONTIKI_LEADER_ZONE", value_name = "NAME")]
     pub leader_zone: Option<String> => SettingValue or "leader-zone",
     /// Always spread leaders evenly, instead of keeping them on one node until it is busy; the same
     /// on every node
-    #[arg(
-        long,
-        env = "KONTIKI_SPREAD_LEADERS",
-        hide_env_values = true,
-        num_args = 0..=1,
-        default_missing_value = "true",
-        value_name = "BOOL"
-    )]
+    #[arg(long, env = "KONTIKI_SPREAD_LEADERS", switch())]
     pub spread_leaders: Option<String> => SettingValue or "spread-leaders",
     /// Replicas per partition of a new cluster, once it has enough nodes: 1, 3, 5 or 7, and the
     /// same on every node. `kontiki replicas set` changes it later [default: 3]
-    #[arg(long, env = "KONTIKI_REPLICAS", hide_env_values = true, value_name = "N")]
+    #[arg(long, env = "KONTIKI_REPLICAS", value_name = "N")]
     pub replicas: Option<String> => SettingValue,
     /// How long a node may be unreachable before its replicas are rebuilt on other nodes; the same
     /// on every node [default: 10m]
-    #[arg(long, env = "KONTIKI_DEAD_AFTER", hide_env_values = true, value_name = "TIME")]
+    #[arg(long, env = "KONTIKI_DEAD_AFTER", value_name = "TIME")]
     pub dead_after: Option<String> => SettingValue or "dead-after",
     /// Raft heartbeat interval, from 100ms to 300ms; election timeouts grow in proportion. Raise it
     /// for slow links between nodes; the same on every node [default: 100ms]
-    #[arg(long, env = "KONTIKI_HEARTBEAT", hide_env_values = true, value_name = "TIME")]
+    #[arg(long, env = "KONTIKI_HEARTBEAT", value_name = "TIME")]
     pub heartbeat: Option<String> => SettingValue,
     /// How long old versions of a key stay readable, for snapshots and backups; the same on every
     /// node [default: 1h]
-    #[arg(long, env = "KONTIKI_RETENTION", hide_env_values = true, value_name = "TIME")]
+    #[arg(long, env = "KONTIKI_RETENTION", value_name = "TIME")]
     pub retention: Option<String> => SettingValue,
     /// Maximum bytes per second of snapshots sent to other nodes; a quarter of it while clients
     /// write [default: 64MiB, or four times the rate of writes if that is more]
-    #[arg(long, env = "KONTIKI_SNAPSHOT_RATE", hide_env_values = true, value_name = "BYTES")]
+    #[arg(long, env = "KONTIKI_SNAPSHOT_RATE", value_name = "BYTES")]
     pub snapshot_rate: Option<String> => SettingValue or "snapshot-rate",
     /// With less free disk space, writes that add data are refused
     /// [default: 128MiB plus the size of the data, but at most 2GiB or a quarter of the volume]
-    #[arg(long, env = "KONTIKI_DISK_RESERVE", hide_env_values = true, value_name = "BYTES")]
+    #[arg(long, env = "KONTIKI_DISK_RESERVE", value_name = "BYTES")]
     pub disk_reserve: Option<String> => SettingValue or "disk-reserve",
     /// Memory budget, at least 128MiB: the sizes of caches, memtables and buffers derive from it
     /// [default: half of the cgroup's limit, or of the machine's memory]
-    #[arg(long, env = "KONTIKI_MEMORY", hide_env_values = true, value_name = "BYTES")]
+    #[arg(long, env = "KONTIKI_MEMORY", value_name = "BYTES")]
     pub memory: Option<String> => SettingValue,
     /// Size of the storage engine's block cache [default: an eighth to a half of --memory]
-    #[arg(long, env = "KONTIKI_CACHE_SIZE", hide_env_values = true, value_name = "BYTES")]
+    #[arg(long, env = "KONTIKI_CACHE_SIZE", value_name = "BYTES")]
     pub cache_size: Option<String> => SettingValue or "cache-size",
     /// Threads that flush and compact the storage engine's files
     /// [default: half of the cores, from 2 to 16]
-    #[arg(long, env = "KONTIKI_BACKGROUND_JOBS", hide_env_values = true, value_name = "N")]
+    #[arg(long, env = "KONTIKI_BACKGROUND_JOBS", value_name = "N")]
     pub background_jobs: Option<String> => SettingValue or "background-jobs",
     /// Highest cluster level (cluster version) that this node agrees to: holds the level during an
     /// upgrade, so that a rollback stays possible [default: the newest that this program knows]
-    #[arg(long, env = "KONTIKI_LEVEL_MAX", hide_env_values = true, value_name = "N")]
+    #[arg(long, env = "KONTIKI_LEVEL_MAX", value_name = "N")]
     pub level_max: Option<String> => SettingValue or "level-max",
     /// Initial number of partitions of a new cluster, split evenly by the first two bytes of the
     /// key; they split further as data and load grow [default: 1]
-    #[arg(long, env = "KONTIKI_PARTITIONS", hide_env_values = true, value_name = "N")]
+    #[arg(long, env = "KONTIKI_PARTITIONS", value_name = "N")]
     pub partitions: Option<String> => SettingValue,
     /// Partition boundaries of a new cluster, instead of even ones: KEY,KEY,... in the encoding of
     /// --encoding
-    #[arg(long, env = "KONTIKI_BOUNDARIES", hide_env_values = true, value_name = "KEYS")]
+    #[arg(long, env = "KONTIKI_BOUNDARIES", value_name = "KEYS")]
     pub boundaries: Vec<String> => SettingList,
     /// Name of the cluster, the same on every node; a data directory or cluster with another name
     /// is refused [default: the stored name, or kontiki for a new cluster]
-    #[arg(long, env = "KONTIKI_CLUSTER_NAME", hide_env_values = true, value_name = "NAME")]
+    #[arg(long, env = "KONTIKI_CLUSTER_NAME", value_name = "NAME")]
     pub cluster_name: Option<String> => SettingValue or "cluster-name",
     /// The global options for credentials.
     #[arg(skip)]
@@ -309,72 +245,52 @@ server_settings! {
     },
     /// Let every caller do everything, even from other machines, until `access close`. With
     /// credentials, accept plaintext too
-    #[arg(
-        long,
-        env = "KONTIKI_INSECURE",
-        hide_env_values = true,
-        num_args = 0..=1,
-        default_missing_value = "true",
-        value_name = "BOOL"
-    )]
+    #[arg(long, env = "KONTIKI_INSECURE", switch())]
     pub insecure: Option<String> => SettingValue,
     /// Serve /metrics and the console without authentication, even to other machines and in a
     /// closed cluster
-    #[arg(
-        long,
-        env = "KONTIKI_HTTP_OPEN",
-        hide_env_values = true,
-        num_args = 0..=1,
-        default_missing_value = "true",
-        value_name = "BOOL"
-    )]
+    #[arg(long, env = "KONTIKI_HTTP_OPEN", switch())]
     pub http_open: Option<String> => SettingValue or "http-open",
     /// Refuse users once the node has been unable to confirm its access rules for this long
     /// [default: a disconnected node keeps its last known rules]
-    #[arg(long, env = "KONTIKI_RULES_MAX_AGE", hide_env_values = true, value_name = "TIME")]
+    #[arg(long, env = "KONTIKI_RULES_MAX_AGE", value_name = "TIME")]
     pub rules_max_age: Option<String> => SettingValue or "rules-max-age",
     /// On SIGTERM, leave the cluster for good: wait up to this long for the node's replicas to move
     /// to other nodes, and then stop. For nodes whose data directory does not come back
     /// [default: the node stops, and stays a member]
-    #[arg(long, env = "KONTIKI_LEAVE_TIMEOUT", hide_env_values = true, value_name = "TIME")]
+    #[arg(long, env = "KONTIKI_LEAVE_TIMEOUT", value_name = "TIME")]
     pub leave_timeout: Option<String> => SettingValue or "leave-timeout",
     /// A call that takes this long is logged with its stages, and listed by `kontiki slow`; off
     /// disables both [default: 250ms]
-    #[arg(long, env = "KONTIKI_SLOW_CALL", hide_env_values = true, value_name = "TIME")]
+    #[arg(long, env = "KONTIKI_SLOW_CALL", value_name = "TIME")]
     pub slow_call: Option<String> => SettingValue or "slow-call",
     /// Time within which the replicas of each partition are compared once in the background, at
     /// least 1s; off leaves only `kontiki check` [default: 7d]
-    #[arg(long, env = "KONTIKI_CHECK_PERIOD", hide_env_values = true, value_name = "TIME")]
+    #[arg(long, env = "KONTIKI_CHECK_PERIOD", value_name = "TIME")]
     pub check_period: Option<String> => SettingValue or "check-period",
     /// OpenTelemetry collector to send traces to, without TLS, such as 127.0.0.1:4317; by
     /// OTLP/gRPC, or by OTLP/HTTP to port 4318 [default: that of the OTEL_ variables, or no traces]
-    #[arg(long, env = "KONTIKI_OTLP", hide_env_values = true, value_name = "URL")]
+    #[arg(long, env = "KONTIKI_OTLP", value_name = "URL")]
     pub otlp: Option<String> => SettingValue,
     /// Share of the calls without a traceparent that are traced, from 0 to 1
     /// [default: that of the OTEL_ variables, or 0.01]
-    #[arg(long, env = "KONTIKI_TRACE_RATIO", hide_env_values = true, value_name = "RATIO")]
+    #[arg(long, env = "KONTIKI_TRACE_RATIO", value_name = "RATIO")]
     pub trace_ratio: Option<String> => SettingValue or "trace-ratio",
     /// Where one elected node writes scheduled backups: a directory that all nodes share, or
     /// s3://BUCKET/PREFIX with the usual AWS_ variables; the same on every node
     /// [default: no scheduled backups]
-    #[arg(
-        long,
-        env = "KONTIKI_BACKUP_TO",
-        hide_env_values = true,
-        value_name = "LOCATION",
-        value_hint = clap::ValueHint::DirPath
-    )]
+    #[arg(long, env = "KONTIKI_BACKUP_TO", value_name = "LOCATION", value_hint = DirPath)]
     pub backup_to: Option<String> => SettingValue or "backup-to",
     /// Interval of scheduled backups; they are incremental where possible, so keep it at half of
     /// --retention or less [default: 30m]
-    #[arg(long, env = "KONTIKI_BACKUP_EVERY", hide_env_values = true, value_name = "TIME")]
+    #[arg(long, env = "KONTIKI_BACKUP_EVERY", value_name = "TIME")]
     pub backup_every: Option<String> => SettingValue or "backup-every",
     /// Interval of scheduled full backups [default: 1d]
-    #[arg(long, env = "KONTIKI_BACKUP_FULL_EVERY", hide_env_values = true, value_name = "TIME")]
+    #[arg(long, env = "KONTIKI_BACKUP_FULL_EVERY", value_name = "TIME")]
     pub backup_full_every: Option<String> => SettingValue or "backup-full-every",
     /// Number of scheduled full backups that are kept with their incremental ones, or the period
     /// that stays restorable, such as 14d [default: 7d, and at least 7 full backups]
-    #[arg(long, env = "KONTIKI_BACKUP_KEEP", hide_env_values = true, value_name = "N|TIME")]
+    #[arg(long, env = "KONTIKI_BACKUP_KEEP", value_name = "N|TIME")]
     pub backup_keep: Option<String> => SettingValue or "backup-keep",
     #[command(flatten)]
     pub container: ContainerArgs,
@@ -397,16 +313,16 @@ pub struct ContainerArgs {
     #[arg(long, hide = true)]
     pub(super) default_http: Option<String>,
     /// Addresses of the pod
-    #[arg(long, hide = true, env = "KONTIKI_POD_IPS", hide_env_values = true)]
+    #[arg(long, hide = true, env = "KONTIKI_POD_IPS")]
     pub(super) pod_ips: Option<String>,
     /// Host of the pod
-    #[arg(long, hide = true, env = "KONTIKI_POD_HOST", hide_env_values = true)]
+    #[arg(long, hide = true, env = "KONTIKI_POD_HOST")]
     pub(super) pod_host: Option<String>,
     /// Zone of the pod's host
-    #[arg(long, hide = true, env = "KONTIKI_POD_ZONE", hide_env_values = true)]
+    #[arg(long, hide = true, env = "KONTIKI_POD_ZONE")]
     pub(super) pod_zone: Option<String>,
     /// Counts as --insecure until the node gets credentials; set by the Debian package
-    #[arg(long, hide = true, env = "KONTIKI_WAS_OPEN", hide_env_values = true)]
+    #[arg(long, hide = true, env = "KONTIKI_WAS_OPEN")]
     pub(super) was_open: Option<String>,
 }
 
@@ -427,40 +343,19 @@ pub struct CredentialArgs {
         long,
         global = true,
         env = "KONTIKI_TLS_CERT",
-        hide_env_values = true,
         value_name = "FILE",
         value_hint = FilePath
     )]
     pub tls_cert: Option<OsString>,
     /// Private key of --tls-cert in PEM [default: in the same file]
-    #[arg(
-        long,
-        global = true,
-        env = "KONTIKI_TLS_KEY",
-        hide_env_values = true,
-        value_name = "FILE",
-        value_hint = FilePath
-    )]
+    #[arg(long, global = true, env = "KONTIKI_TLS_KEY", value_name = "FILE", value_hint = FilePath)]
     pub tls_key: Option<OsString>,
     /// Trusted CA certificates in PEM
-    #[arg(
-        long,
-        global = true,
-        env = "KONTIKI_TLS_CA",
-        hide_env_values = true,
-        value_name = "FILE",
-        value_hint = FilePath
-    )]
+    #[arg(long, global = true, env = "KONTIKI_TLS_CA", value_name = "FILE", value_hint = FilePath)]
     pub tls_ca: Option<OsString>,
     /// Name patterns that identify a certificate as a node's, such as '*.kv.example'
     /// [default: node.kontiki.internal; for a client, also the host that it calls]
-    #[arg(
-        long,
-        global = true,
-        env = "KONTIKI_NODE_NAMES",
-        hide_env_values = true,
-        value_name = "PATTERNS"
-    )]
+    #[arg(long, global = true, env = "KONTIKI_NODE_NAMES", value_name = "PATTERNS")]
     pub node_names: Vec<String>,
     /// File with the cluster's secret, instead of certificates; a client that has the secret is
     /// root. Alternatively, put the secret itself in KONTIKI_SECRET
@@ -468,7 +363,6 @@ pub struct CredentialArgs {
         long,
         global = true,
         env = "KONTIKI_SECRET_FILE",
-        hide_env_values = true,
         value_name = "FILE",
         value_hint = FilePath
     )]
@@ -479,7 +373,6 @@ pub struct CredentialArgs {
         long,
         global = true,
         env = "KONTIKI_TOKEN_FILE",
-        hide_env_values = true,
         value_name = "FILE",
         value_hint = FilePath
     )]
