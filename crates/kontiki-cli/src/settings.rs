@@ -37,7 +37,7 @@ use file::SettingValue;
 pub use file::{Mention, SettingList};
 use flags::SettingsFile;
 pub use flags::{CredentialArgs, LogFormat, ServerArgs};
-use given::{Given, Source, Sources, one_of};
+use given::{Given, Source, Sources};
 pub use local::LocalServer;
 pub use location::TypedLocation;
 pub use otel::{CollectorTls, TraceExport};
@@ -46,7 +46,7 @@ use crate::encoding::Encoding;
 use crate::failure::Failure;
 use crate::paths;
 use crate::text::{bare, unquoted};
-use crate::values::addresses::{self, Addresses, Members, PORT};
+use crate::values::addresses::{self, Addresses, PORT};
 use crate::values::{amounts, node};
 
 /// The default time after which an unresponsive node is declared dead.
@@ -199,20 +199,10 @@ impl ServerSettings {
     /// Merges the flags with the settings file and the defaults. The node itself checks that the
     /// values are consistent.
     pub fn load(args: ServerArgs, encoding: Encoding) -> Result<Self, Failure> {
-        let config = args.config.as_ref().filter(|config| !config.is_empty());
-        let config = config
-            .map(|config| paths::setting(config, Path::new("")))
-            .transpose()
-            .map_err(Failure::config)?;
-        let file =
-            config.as_deref().map_or_else(|| Ok(SettingsFile::default()), SettingsFile::read)?;
+        let (file, path) = SettingsFile::named(args.config.as_deref())?;
         let container = args.container.clone();
-        Ok(container.complete(Self::merge(
-            args,
-            container.with_defaults(file),
-            &config.unwrap_or_default(),
-            encoding,
-        )?))
+        let merged = Self::merge(args, container.with_defaults(file), &path, encoding)?;
+        Ok(container.complete(merged))
     }
 
     /// Returns the address at which others reach this node, as far as it can be derived from the
@@ -234,12 +224,12 @@ impl ServerSettings {
         path: &Path,
         encoding: Encoding,
     ) -> Result<Self, Failure> {
-        let from = Sources { from_environment: &args.from_environment, file: path };
-        let credentials = CredentialSources::of_server(&args, &file, path)?;
+        let mut from = Sources::new(&args, &file, path);
+        let credentials = CredentialSources::of_server(&args, &file, &from)?;
         let etcd_credentials = CredentialSources::of_etcd(&args, &file, path)?;
-        let etcd = etcd_options(&args, &file, &from)?;
-        let diagnostics = Diagnostics::merge(&args, &file, &from)?;
-        let backups = Backups::merge(&args, &file, &from)?;
+        let etcd = etcd::options(&from)?;
+        let diagnostics = Diagnostics::merge(&from)?;
+        let backups = Backups::merge(&from)?;
         let data = path_setting(args.data, file.data, path)?.ok_or_else(|| {
             Failure::config(
                 "no data directory is given: use --data DIR, KONTIKI_DATA, or data = \"DIR\" in \
@@ -247,10 +237,8 @@ impl ServerSettings {
             )
         })?;
 
-        let node_id = from.one("node_id", args.node_id, file.node_id);
-        let members = from.several("members", args.members, file.members);
-        let (members, join) = one_of(members, from.several("join", args.join, file.join))?;
-        if let (Some(join), Some(node_id)) = (&join, &node_id)
+        from.keep_one_of(["members", "join"])?;
+        if let (Some(join), Some(node_id)) = (from.get("join"), from.get("node_id"))
             && join.source == node_id.source
             && join.source > Source::File
         {
@@ -260,165 +248,75 @@ impl ServerSettings {
             )));
         }
 
-        let partitions = from.one("partitions", args.partitions, file.partitions);
-        let (partitions, boundaries) =
-            one_of(partitions, from.several("boundaries", args.boundaries, file.boundaries))?;
-        let partitioning = match (partitions, boundaries) {
-            (_, Some(boundaries)) => Some(
+        from.keep_one_of(["partitions", "boundaries"])?;
+        let partitioning = match from.get("boundaries") {
+            Some(boundaries) => Some(
                 InitialPartitioning::at(&boundaries.lines, encoding)
                     .map_err(|failure| boundaries.refused(&failure.message))?,
             ),
-            (Some(partitions), None) => {
-                Some(InitialPartitioning::Even(partitions.parse(amounts::count)?))
-            }
-            (None, None) => None,
+            None => from.read("partitions", amounts::count)?.map(InitialPartitioning::Even),
         };
 
-        let listen = from.one("listen", args.listen, file.listen);
-        let advertise = from.one("advertise", args.advertise, file.advertise);
-        let is_tls_only = [&listen, &advertise, &members, &join].into_iter().any(is_https);
-        let listen = read(listen, |typed| addresses::listened(typed, Some(PORT)))?;
+        let is_tls_only = from.asks_for_tls(&["listen", "advertise", "members", "join"]);
+        let listen = from.read("listen", |typed| addresses::listened(typed, Some(PORT)))?;
         let listen = listen.unwrap_or_else(|| format!("127.0.0.1:{PORT}"));
 
         // If the advertised address has no port, it gets the port of the listen address.
         let port = addresses::port_of(&listen).filter(|port| *port > 0);
-        let http = from.one("http", args.http, file.http);
-        let is_http_tls_only = is_https(&http);
-        let zone = from.one("zone", args.zone, file.zone);
-        let leader_zone = from.one("leader_zone", args.leader_zone, file.leader_zone);
-        let spread_leaders = from.one("spread_leaders", args.spread_leaders, file.spread_leaders);
-        let cluster_name = from.one("cluster_name", args.cluster_name, file.cluster_name);
-        let log_format = from.one("log_format", None, file.log_format);
-
+        let line = |name: &str| from.get(name).map(|given| given.line());
+        let list = |typed: &str| addresses::list(typed).map(|Addresses(each)| each);
         let word = |typed: &str| {
             LogFormat::from_str(bare(typed), true).map_err(|_| "give text or json".to_owned())
         };
-        let raft = read(from.one("heartbeat", args.heartbeat, file.heartbeat), raft_timers)?
-            .unwrap_or_default();
-        let rules_max_age = from.one("rules_max_age", args.rules_max_age, file.rules_max_age);
-        let rules_max_age = read(rules_max_age, |typed| rules_age(typed, &raft))?;
+        let names = ["zone", "leader_zone", "cluster_name"].map(|name| from.get(name));
+
+        let raft = from.read("heartbeat", raft_timers)?.unwrap_or_default();
+        let rules_max_age = from.read("rules_max_age", |typed| rules_age(typed, &raft))?;
         Ok(Self {
             backups: backups.outside(&data)?,
             data,
-            has_node_id: node_id.is_some(),
-            node_id: read(node_id, node)?.unwrap_or(NodeId(1)),
-            advertise: read(advertise, |typed| addresses::called(typed, port))?,
+            has_node_id: from.get("node_id").is_some(),
+            node_id: from.read("node_id", node)?.unwrap_or(NodeId(1)),
+            advertise: from.read("advertise", |typed| addresses::called(typed, port))?,
             listen: with_scheme(listen, is_tls_only),
-            http: read(http, |typed| addresses::listened(typed, None))?
-                .map(|http| with_scheme(http, is_http_tls_only)),
-            console_hosts: read(
-                from.several("console_hosts", args.console_hosts, file.console_hosts),
-                addresses::list,
-            )?
-            .map_or_else(Vec::new, |Addresses(hosts)| hosts),
+            http: from
+                .read("http", |typed| addresses::listened(typed, None))?
+                .map(|http| with_scheme(http, from.asks_for_tls(&["http"]))),
+            console_hosts: from.read("console_hosts", list)?.unwrap_or_default(),
             etcd,
             etcd_credentials,
-            is_list_plain: members
-                .as_ref()
-                .is_some_and(|members| addresses::is_plain_list(&members.line())),
-            members: read(members, addresses::members)?
-                .map_or_else(Vec::new, |Members(members)| members),
-            join: read(join, addresses::list)?.map_or_else(Vec::new, |Addresses(join)| join),
-            replicas: read(from.one("replicas", args.replicas, file.replicas), amounts::count)?,
-            dead_after: read(
-                from.one("dead_after", args.dead_after, file.dead_after),
-                amounts::duration,
-            )?
-            .unwrap_or(DEAD_AFTER),
+            is_list_plain: line("members").is_some_and(|line| addresses::is_plain_list(&line)),
+            members: from.read("members", addresses::members)?.unwrap_or_default(),
+            join: from.read("join", list)?.unwrap_or_default(),
+            replicas: from.read("replicas", amounts::count)?,
+            dead_after: from.read("dead_after", amounts::duration)?.unwrap_or(DEAD_AFTER),
             raft,
-            retention: read(
-                from.one("retention", args.retention, file.retention),
-                amounts::period,
-            )?
-            .unwrap_or(RETENTION),
-            snapshot_rate: read(
-                from.one("snapshot_rate", args.snapshot_rate, file.snapshot_rate),
-                amounts::rate,
-            )?,
-            disk_reserve: read(
-                from.one("disk_reserve", args.disk_reserve, file.disk_reserve),
-                amounts::bytes,
-            )?,
-            memory: from
-                .one("memory", args.memory, file.memory)
-                .as_ref()
-                .map(budget)
-                .transpose()?,
-            cache_size: read(from.one("cache_size", args.cache_size, file.cache_size), |typed| {
-                at_least(1 << 20, typed)
-            })?,
-            background_jobs: read(
-                from.one("background_jobs", args.background_jobs, file.background_jobs),
-                amounts::within::<2, 64>,
-            )?,
-            level_max: read(from.one("level_max", args.level_max, file.level_max), level)?,
+            retention: from.read("retention", amounts::period)?.unwrap_or(RETENTION),
+            snapshot_rate: from.read("snapshot_rate", amounts::rate)?,
+            disk_reserve: from.read("disk_reserve", amounts::bytes)?,
+            memory: from.get("memory").as_ref().map(budget).transpose()?,
+            cache_size: from.read("cache_size", |typed| at_least(1 << 20, typed))?,
+            background_jobs: from.read("background_jobs", amounts::within::<2, 64>)?,
+            level_max: from.read("level_max", level)?,
             partitioning,
             credentials,
-            insecure: read(from.one("insecure", args.insecure, file.insecure), amounts::switch)?
-                .unwrap_or(false),
-            http_open: read(
-                from.one("http_open", args.http_open, file.http_open),
-                amounts::switch,
-            )?
-            .unwrap_or(false),
+            insecure: from.is_on("insecure")?,
+            http_open: from.is_on("http_open")?,
             rules_max_age,
-            leave_timeout: read(
-                from.one("leave_timeout", args.leave_timeout, file.leave_timeout),
-                amounts::duration,
-            )?,
+            leave_timeout: from.read("leave_timeout", amounts::duration)?,
             diagnostics,
-            doubts: [&zone, &leader_zone, &cluster_name]
-                .into_iter()
-                .flatten()
-                .filter_map(quoted)
-                .collect(),
+            doubts: names.iter().flatten().filter_map(quoted).collect(),
             problems: Vec::new(),
             in_file: file.mentions,
             was_open: args.container.was_open.is_some(),
-            zone: zone.map_or_else(String::new, |zone| zone.line()),
-            leader_zone: leader_zone.map_or_else(String::new, |zone| zone.line()),
-            spread_leaders: read(spread_leaders, amounts::switch)?.unwrap_or(false),
-            cluster_name: cluster_name.map_or_else(String::new, |name| name.line()),
+            zone: line("zone").unwrap_or_default(),
+            leader_zone: line("leader_zone").unwrap_or_default(),
+            spread_leaders: from.is_on("spread_leaders")?,
+            cluster_name: line("cluster_name").unwrap_or_default(),
             log: file.log.map(|SettingValue(log)| log),
-            log_format: read(log_format, word)?,
+            log_format: from.read("log_format", word)?,
         })
     }
-}
-
-fn etcd_options(
-    args: &ServerArgs,
-    file: &SettingsFile,
-    from: &Sources<'_>,
-) -> Result<EtcdOptions, Failure> {
-    let one = |name, typed: &Option<String>, in_file: &Option<SettingValue>| {
-        from.one(name, typed.clone(), in_file.clone())
-    };
-    let mut etcd = etcd::limits(etcd::ports(args, file, from)?, args, file, from)?;
-    let word = |typed: &str| Ok(bare(typed).to_owned());
-    etcd.namespace = read(one("etcd_namespace", &args.etcd_namespace, &file.etcd_namespace), word)?
-        .unwrap_or(etcd.namespace);
-    etcd.version = read(one("etcd_version", &args.etcd_version, &file.etcd_version), word)?
-        .unwrap_or(etcd.version);
-    let progress_every =
-        one("etcd_progress_every", &args.etcd_progress_every, &file.etcd_progress_every);
-    etcd.progress_every = read(progress_every, amounts::duration)?.unwrap_or(etcd.progress_every);
-    // etcd takes a bare number as hours.
-    let compact_after =
-        one("etcd_compact_after", &args.etcd_compact_after, &file.etcd_compact_after);
-    etcd.compact_after = read(compact_after, amounts::duration_with_unit)?;
-    let token_ttl = one("etcd_token_ttl", &args.etcd_token_ttl, &file.etcd_token_ttl);
-    etcd.token_ttl = read(token_ttl, amounts::duration)?.unwrap_or(etcd.token_ttl);
-    let any_password = one("etcd_any_password", &args.etcd_any_password, &file.etcd_any_password);
-    etcd.any_password = read(any_password, amounts::switch)?.unwrap_or(false);
-    let any_certificate =
-        one("etcd_any_certificate", &args.etcd_any_certificate, &file.etcd_any_certificate);
-    etcd.any_certificate = read(any_certificate, amounts::switch)?.unwrap_or(false);
-    if read(one("etcd_open", &args.etcd_open, &file.etcd_open), amounts::switch)? == Some(true) {
-        etcd = etcd.open();
-    }
-    let by_name =
-        one("etcd_client_cert_auth", &args.etcd_client_cert_auth, &file.etcd_client_cert_auth);
-    Ok(if read(by_name, amounts::switch)? == Some(true) { etcd.client_cert_auth() } else { etcd })
 }
 
 fn budget(given: &Given) -> Result<Budget, Failure> {
@@ -474,10 +372,6 @@ fn at_least(least: usize, typed: &str) -> Result<usize, String> {
     }
 }
 
-fn is_https(given: &Option<Given>) -> bool {
-    given.as_ref().is_some_and(|given| addresses::asks_for_tls(&given.line()))
-}
-
 /// Formats a listen address for the node, with `https://` if it must serve only TLS.
 fn with_scheme(address: String, is_tls_only: bool) -> String {
     if is_tls_only { format!("https://{address}") } else { address }
@@ -496,13 +390,6 @@ pub fn level(typed: &str) -> Result<Level, String> {
             Level::NEWEST
         )
     })
-}
-
-fn read<T>(
-    given: Option<Given>,
-    parser: impl Fn(&str) -> Result<T, String>,
-) -> Result<Option<T>, Failure> {
-    given.map(|given| given.parse(parser)).transpose()
 }
 
 /// Returns a warning if a name is enclosed in quotes. The quotes are not stripped, because they may

@@ -7,10 +7,8 @@ use std::time::Duration;
 use kontiki::{Error, Node};
 use kontiki_backup::{Location, Schedule, Scheduler};
 
-use super::file::SettingValue;
-use super::flags::{ServerArgs, SettingsFile};
+use super::TypedLocation;
 use super::given::{Given, Source, Sources};
-use super::{TypedLocation, read};
 use crate::failure::Failure;
 use crate::values::amounts;
 
@@ -37,24 +35,12 @@ pub struct Backups {
 impl Backups {
     /// Merges the flags with the settings file, and reads the credentials for S3 if they are
     /// needed.
-    pub fn merge(
-        args: &ServerArgs,
-        file: &SettingsFile,
-        from: &Sources<'_>,
-    ) -> Result<Self, Failure> {
-        let one = |name, typed: &Option<String>, in_file: &Option<SettingValue>| {
-            from.one(name, typed.clone(), in_file.clone())
-        };
+    pub fn merge(from: &Sources<'_>) -> Result<Self, Failure> {
         let backups = Self {
-            to: one("backup_to", &args.backup_to, &file.backup_to)
-                .map(|given| location(&given, from.file))
-                .transpose()?,
-            every: read(one("backup_every", &args.backup_every, &file.backup_every), interval)?,
-            full_every: read(
-                one("backup_full_every", &args.backup_full_every, &file.backup_full_every),
-                interval,
-            )?,
-            keep: read(one("backup_keep", &args.backup_keep, &file.backup_keep), keep)?,
+            to: from.get("backup_to").map(|given| location(&given, from.file)).transpose()?,
+            every: from.read("backup_every", interval)?,
+            full_every: from.read("backup_full_every", interval)?,
+            keep: from.read("backup_keep", keep)?,
         };
 
         if backups.to.is_none()
@@ -139,10 +125,11 @@ fn keep(typed: &str) -> Result<Keep, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::settings::ServerArgs;
 
     fn merged(args: &ServerArgs, file: &str) -> Result<Backups, Failure> {
-        let from = Sources { from_environment: &[], file: Path::new("/etc/kontiki/server.toml") };
-        Backups::merge(args, &toml::from_str(file).expect("TOML"), &from)?
+        let file = toml::from_str(file).expect("TOML");
+        Backups::merge(&Sources::new(args, &file, Path::new("/etc/kontiki/server.toml")))?
             .outside(Path::new("/var/lib/kontiki"))
     }
 

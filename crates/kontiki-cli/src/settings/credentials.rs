@@ -12,14 +12,13 @@ use std::time::Duration;
 
 use kontiki::{Certificates, Error, Pem, Secret, UserToken};
 
-use super::file::SettingValue;
+use super::file::{SettingList, SettingValue};
 use super::flags::{CredentialArgs, ServerArgs, SettingsFile};
 use super::given::Sources;
 use super::path_setting;
 use crate::failure::Failure;
 use crate::text::secrets::is_confidential;
-use crate::text::{self, bare};
-use crate::values::addresses::asks_for_tls;
+use crate::text::{self, bare, is_blank};
 
 /// The interval at which the certificate files are polled. Their contents are compared, so changed
 /// links and renames are detected too.
@@ -77,24 +76,12 @@ impl CredentialSources {
     pub(super) fn of_server(
         args: &ServerArgs,
         file: &SettingsFile,
-        path: &Path,
+        from: &Sources<'_>,
     ) -> Result<Self, Failure> {
-        let from = Sources { from_environment: &[], file: path };
-        let addresses = [
-            from.several("members", args.members.clone(), file.members.clone()),
-            from.several("join", args.join.clone(), file.join.clone()),
-            from.one("listen", args.listen.clone(), file.listen.clone()),
-            from.one("advertise", args.advertise.clone(), file.advertise.clone()),
-            from.one("http", args.http.clone(), file.http.clone()),
-            from.several("etcd", Vec::from_iter(args.etcd.clone()), file.etcd.clone()),
-            from.several(
-                "etcd_advertise",
-                Vec::from_iter(args.etcd_advertise.clone()),
-                file.etcd_advertise.clone(),
-            ),
-        ];
-        let needs_tls = addresses.iter().flatten().any(|given| asks_for_tls(&given.line()));
-        Ok(Self { needs_tls, ignores_token: true, ..Self::merge(&args.credentials, file, path)? })
+        let addresses =
+            ["members", "join", "listen", "advertise", "http", "etcd", "etcd_advertise"];
+        let own = Self::merge(&args.credentials, file, from.file)?;
+        Ok(Self { needs_tls: from.asks_for_tls(&addresses), ignores_token: true, ..own })
     }
 
     /// Returns the sources of the etcd port's own certificates.
@@ -103,19 +90,14 @@ impl CredentialSources {
         file: &SettingsFile,
         path: &Path,
     ) -> Result<Self, Failure> {
+        let one = |flag, typed, line| file_name(flag, typed, line, path);
         let own = Self {
-            certificate: file_name(
-                "etcd-cert-file",
-                &args.etcd_cert_file,
-                &file.etcd_cert_file,
-                path,
-            )?,
-            key: file_name("etcd-key-file", &args.etcd_key_file, &file.etcd_key_file, path)?,
-            authorities: file_name(
+            certificate: one("etcd-cert-file", &args.etcd_cert_file, &file.etcd_cert_file)?,
+            key: one("etcd-key-file", &args.etcd_key_file, &file.etcd_key_file)?,
+            authorities: one(
                 "etcd-trusted-ca-file",
                 &args.etcd_trusted_ca_file,
                 &file.etcd_trusted_ca_file,
-                path,
             )?,
             is_for_etcd: true,
             ..Self::default()
@@ -164,12 +146,8 @@ impl CredentialSources {
         let one = |flag: &str, typed: &Option<OsString>, line: &Option<SettingValue>| {
             file_name(flag, typed, line, path)
         };
-        let names = Sources { from_environment: &[], file: path }.several(
-            "node_names",
-            args.node_names.clone(),
-            file.node_names.clone(),
-        );
-        let names = names.map(|names| names.line()).unwrap_or_default();
+        let typed = Some(args.node_names.join(",")).filter(|names| !is_blank(names));
+        let names = typed.or(file.node_names.as_ref().map(SettingList::line)).unwrap_or_default();
         // A variable overrides the settings file.
         let secret_in_file =
             file.secret_file.clone().filter(|_| variable("KONTIKI_SECRET").is_none());

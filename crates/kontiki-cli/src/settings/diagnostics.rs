@@ -3,11 +3,8 @@
 use std::time::Duration;
 
 use super::credentials::variable;
-use super::file::SettingValue;
-use super::flags::{ServerArgs, SettingsFile};
 use super::given::Sources;
 use super::otel::{self, OTLP_PORT, TraceExport, ratio};
-use super::read;
 use crate::failure::Failure;
 use crate::text::bare;
 use crate::values::{addresses, amounts};
@@ -34,23 +31,13 @@ pub struct Diagnostics {
 
 impl Diagnostics {
     /// Merges the flags with the settings file.
-    pub fn merge(
-        args: &ServerArgs,
-        file: &SettingsFile,
-        from: &Sources<'_>,
-    ) -> Result<Self, Failure> {
-        let one = |name, typed: &Option<String>, in_file: &Option<SettingValue>| {
-            from.one(name, typed.clone(), in_file.clone())
-        };
-        let otlp = read(one("otlp", &args.otlp, &file.otlp), collector)?;
-        let trace_ratio = read(one("trace_ratio", &args.trace_ratio, &file.trace_ratio), ratio)?;
+    pub fn merge(from: &Sources<'_>) -> Result<Self, Failure> {
+        let otlp = from.read("otlp", collector)?;
+        let trace_ratio = from.read("trace_ratio", ratio)?;
         let (export, warnings) = otel::export(otlp, trace_ratio, &variable);
         Ok(Self {
-            slow_call: read(one("slow_call", &args.slow_call, &file.slow_call), time_or_off)?,
-            check_period: read(
-                one("check_period", &args.check_period, &file.check_period),
-                check_period,
-            )?,
+            slow_call: from.read("slow_call", time_or_off)?,
+            check_period: from.read("check_period", check_period)?,
             export,
             trace_ratio,
             warnings,

@@ -1,11 +1,9 @@
-//! The addresses and limits of the etcd-compatible API.
+//! The settings of the etcd-compatible API.
 
 use kontiki::EtcdOptions;
 
-use super::file::SettingValue;
-use super::flags::{ServerArgs, SettingsFile};
 use super::given::Sources;
-use super::{is_https, read};
+use super::with_scheme;
 use crate::failure::Failure;
 use crate::text::bare;
 use crate::values::{addresses, amounts};
@@ -13,21 +11,30 @@ use crate::values::{addresses, amounts};
 /// The default port of the etcd API.
 const PORT: u16 = 2379;
 
+pub(super) fn options(from: &Sources<'_>) -> Result<EtcdOptions, Failure> {
+    let mut etcd = limits(ports(from)?, from)?;
+    let word = |typed: &str| Ok(bare(typed).to_owned());
+    etcd.namespace = from.read("etcd_namespace", word)?.unwrap_or(etcd.namespace);
+    etcd.version = from.read("etcd_version", word)?.unwrap_or(etcd.version);
+    etcd.progress_every =
+        from.read("etcd_progress_every", amounts::duration)?.unwrap_or(etcd.progress_every);
+    // etcd takes a bare number as hours.
+    etcd.compact_after = from.read("etcd_compact_after", amounts::duration_with_unit)?;
+
+    etcd.token_ttl = from.read("etcd_token_ttl", amounts::duration)?.unwrap_or(etcd.token_ttl);
+    etcd.any_password = from.is_on("etcd_any_password")?;
+    etcd.any_certificate = from.is_on("etcd_any_certificate")?;
+    if from.is_on("etcd_open")? {
+        etcd = etcd.open();
+    }
+    Ok(if from.is_on("etcd_client_cert_auth")? { etcd.client_cert_auth() } else { etcd })
+}
+
 /// Returns options with the addresses to listen on and to advertise.
-pub(super) fn ports(
-    args: &ServerArgs,
-    file: &SettingsFile,
-    from: &Sources<'_>,
-) -> Result<EtcdOptions, Failure> {
-    let listen = from.several("etcd", Vec::from_iter(args.etcd.clone()), file.etcd.clone());
-    let advertise = from.several(
-        "etcd_advertise",
-        Vec::from_iter(args.etcd_advertise.clone()),
-        file.etcd_advertise.clone(),
-    );
-    let asks_for_tls = is_https(&listen) || is_https(&advertise);
+fn ports(from: &Sources<'_>) -> Result<EtcdOptions, Failure> {
+    let asks_for_tls = from.asks_for_tls(&["etcd", "etcd_advertise"]);
     let mut listens =
-        read(listen, |typed| listened(typed, asks_for_tls))?.unwrap_or_default().into_iter();
+        from.read("etcd", |typed| listened(typed, asks_for_tls))?.unwrap_or_default().into_iter();
     let first = listens.next();
     let mut etcd = EtcdOptions::default();
     if first.as_ref().map_or(asks_for_tls, |(_, is_tls_only)| *is_tls_only) {
@@ -35,22 +42,16 @@ pub(super) fn ports(
     }
     etcd.listen = first.map(|(address, _)| address);
     for (address, is_tls_only) in listens {
-        etcd = etcd.also_listen(if is_tls_only { format!("https://{address}") } else { address });
+        etcd = etcd.also_listen(with_scheme(address, is_tls_only));
     }
-    let metrics = from.several(
-        "etcd_metrics",
-        Vec::from_iter(args.etcd_metrics.clone()),
-        file.etcd_metrics.clone(),
-    );
-    for address in
-        read(metrics, |typed| each_with_scheme(typed, |item| addresses::listened(item, None)))?
-            .unwrap_or_default()
-    {
+
+    let metrics = |typed: &str| each_with_scheme(typed, |item| addresses::listened(item, None));
+    for address in from.read("etcd_metrics", metrics)?.unwrap_or_default() {
         etcd = etcd.listen_metrics(address);
     }
     let port = etcd.listen.as_deref().and_then(addresses::port_of).filter(|port| *port > 0);
     let called = |typed: &str| each_with_scheme(typed, |item| addresses::called(item, port));
-    let mut advertised = read(advertise, called)?.unwrap_or_default().into_iter();
+    let mut advertised = from.read("etcd_advertise", called)?.unwrap_or_default().into_iter();
     etcd.advertise = advertised.next();
     Ok(advertised.fold(etcd, |etcd, address| etcd.also_advertise(address)))
 }
@@ -91,49 +92,29 @@ fn listened(typed: &str, asks_for_tls: bool) -> Result<Vec<(String, bool)>, Stri
 }
 
 /// Adds the limits on requests, history, CORS origins and TLS versions to the options.
-pub(super) fn limits(
-    mut etcd: EtcdOptions,
-    args: &ServerArgs,
-    file: &SettingsFile,
-    from: &Sources<'_>,
-) -> Result<EtcdOptions, Failure> {
-    let one = |name, typed: &Option<String>, in_file: &Option<SettingValue>| {
-        from.one(name, typed.clone(), in_file.clone())
-    };
-    if let Some(count) = read(
-        one("etcd_keep_revisions", &args.etcd_keep_revisions, &file.etcd_keep_revisions),
-        amounts::count,
-    )? {
+fn limits(mut etcd: EtcdOptions, from: &Sources<'_>) -> Result<EtcdOptions, Failure> {
+    if let Some(count) = from.read("etcd_keep_revisions", amounts::count)? {
         etcd = etcd.keep_revisions(count);
     }
-    if let Some(count) = read(
-        one("etcd_max_txn_ops", &args.etcd_max_txn_ops, &file.etcd_max_txn_ops),
-        amounts::count,
-    )? {
+    if let Some(count) = from.read("etcd_max_txn_ops", amounts::count)? {
         etcd = etcd.max_txn_ops(count);
     }
-
-    let request =
-        one("etcd_max_request_bytes", &args.etcd_max_request_bytes, &file.etcd_max_request_bytes);
-    if let Some(bytes) = read(request, amounts::bytes)? {
+    if let Some(bytes) = from.read("etcd_max_request_bytes", amounts::bytes)? {
         etcd = etcd.max_request_bytes(usize::try_from(bytes).unwrap_or(usize::MAX));
     }
 
-    let origins =
-        from.several("etcd_cors", Vec::from_iter(args.etcd_cors.clone()), file.etcd_cors.clone());
     let listed = |typed: &str| {
         Ok(addresses::items(typed)
             .filter(|item| *item != "none")
             .map(str::to_owned)
             .collect::<Vec<_>>())
     };
-    if let Some(origins) = read(origins, listed)? {
+    if let Some(origins) = from.read("etcd_cors", listed)? {
         etcd = etcd.allow_origins(origins);
     }
 
-    let version =
-        one("etcd_tls_min_version", &args.etcd_tls_min_version, &file.etcd_tls_min_version);
-    Ok(if read(version, is_tls13)? == Some(true) { etcd.tls13_only() } else { etcd })
+    let is_tls13_only = from.read("etcd_tls_min_version", is_tls13)? == Some(true);
+    Ok(if is_tls13_only { etcd.tls13_only() } else { etcd })
 }
 
 /// Parses a TLS version, such as `1.2`, `TLS1.2` or `TLSv1.2`, and returns whether it is 1.3.
@@ -153,12 +134,12 @@ mod tests {
     use proptest::test_runner::RngSeed;
 
     use super::*;
+    use crate::settings::flags::{ServerArgs, SettingsFile};
 
     fn options(text: &str) -> Result<EtcdOptions, Failure> {
         let args = ServerArgs::default();
         let file: SettingsFile = toml::from_str(text).expect("it is TOML");
-        let from = Sources { from_environment: &[], file: Path::new("node.toml") };
-        limits(ports(&args, &file, &from)?, &args, &file, &from)
+        super::options(&Sources::new(&args, &file, Path::new("node.toml")))
     }
 
     fn at(listen: &str) -> EtcdOptions {

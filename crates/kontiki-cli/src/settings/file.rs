@@ -107,6 +107,12 @@ impl SettingList {
     }
 }
 
+impl From<SettingValue> for SettingList {
+    fn from(SettingValue(line): SettingValue) -> Self {
+        Self::Joined(line)
+    }
+}
+
 struct Values;
 
 impl<'de> Visitor<'de> for Values {

@@ -4,8 +4,8 @@
 //!
 //! A secret is never passed as the value of a flag, because process listings show flags.
 
-use std::ffi::OsString;
-use std::path::Path;
+use std::ffi::{OsStr, OsString};
+use std::path::{Path, PathBuf};
 
 use clap::ValueHint::{DirPath, FilePath};
 use clap::{Arg, Args, ValueEnum};
@@ -44,7 +44,27 @@ macro_rules! server_settings {
             #[serde(skip)]
             pub mentions: Vec<Mention>,
         }
+
+        /// Lists each setting's name, the value of its flag or variable, and its value in the file.
+        pub(super) fn texts(
+            args: &ServerArgs,
+            file: &SettingsFile,
+        ) -> Vec<(&'static str, String, Option<SettingList>)> {
+            vec![
+                $($((
+                    stringify!($name),
+                    joined(&args.$name),
+                    file.$name.clone().map(<$value>::into),
+                ),)?)*
+                ("log_format", String::new(), file.log_format.clone().map(SettingValue::into)),
+            ]
+        }
     };
+}
+
+/// Combines the values of a repeated flag.
+fn joined<'a>(values: impl IntoIterator<Item = &'a (impl AsRef<OsStr> + 'a)>) -> String {
+    values.into_iter().map(|value| value.as_ref().to_string_lossy()).collect::<Vec<_>>().join(",")
 }
 
 trait Switch {
@@ -331,6 +351,15 @@ impl SettingsFile {
     pub fn read(path: &Path) -> Result<Self, Failure> {
         let (file, mentions): (Self, _) = file::read(path)?;
         Ok(Self { mentions, ..file })
+    }
+
+    /// Reads the file that `--config` names, if it names one, and also returns its path.
+    pub(super) fn named(config: Option<&OsStr>) -> Result<(Self, PathBuf), Failure> {
+        let Some(config) = config.filter(|config| !config.is_empty()) else {
+            return Ok(Default::default());
+        };
+        let path = crate::paths::setting(config, Path::new("")).map_err(Failure::config)?;
+        Ok((Self::read(&path)?, path))
     }
 }
 

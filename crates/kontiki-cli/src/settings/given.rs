@@ -1,12 +1,15 @@
 //! A setting with its source, so that an error names both.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 
-use super::file::{SettingList, SettingValue};
+use super::file::SettingList;
+use super::flags::{self, ServerArgs, SettingsFile};
 use crate::failure::Failure;
 use crate::text::secrets::{NOT_SHOWN, may_hold_credential};
 use crate::text::{is_blank, lookalike};
+use crate::values::{addresses, amounts};
 
 /// The source of a setting, in ascending order of precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -68,61 +71,63 @@ impl Given {
 /// counts as unset, because Compose, systemd and CI systems pass absent settings that way.
 /// `args::empty` refuses it where that would do harm.
 pub struct Sources<'a> {
-    /// The names of the arguments whose values clap took from environment variables.
-    pub from_environment: &'a [String],
     /// The settings file.
     pub file: &'a Path,
+    given: BTreeMap<&'static str, Option<Given>>,
 }
 
-impl Sources<'_> {
-    /// Selects a setting that has a single value.
-    pub fn one(
-        &self,
-        name: &'static str,
-        typed: Option<String>,
-        file: Option<SettingValue>,
-    ) -> Option<Given> {
-        self.several(
-            name,
-            typed.into_iter().collect(),
-            file.map(|SettingValue(line)| SettingList::Joined(line)),
-        )
-    }
+impl<'a> Sources<'a> {
+    pub fn new(args: &ServerArgs, file: &SettingsFile, path: &'a Path) -> Self {
+        let mut selected = BTreeMap::new();
+        for (name, typed, in_file) in flags::texts(args, file) {
+            let is_variable = args.from_environment.iter().any(|variable| variable == name);
+            let source = if is_variable { Source::Environment } else { Source::Typed };
+            let given =
+                |source, lines| Given { name, source, lines, file: path.display().to_string() };
 
-    /// Selects a setting that has several values. Repeated flags are combined.
-    pub fn several(
-        &self,
-        name: &'static str,
-        typed: Vec<String>,
-        file: Option<SettingList>,
-    ) -> Option<Given> {
-        let typed_source = if self.from_environment.iter().any(|variable| variable == name) {
-            Source::Environment
-        } else {
-            Source::Typed
-        };
-        let given =
-            |source, lines| Given { name, source, lines, file: self.file.display().to_string() };
-        let typed = given(typed_source, SettingList::Joined(typed.join(",")));
-        let file = file.map(|lines| given(Source::File, lines));
-        let is_there = |given: &Given| !is_blank(&given.line());
-        Some(typed).filter(is_there).or(file.filter(is_there))
-    }
-}
-
-/// Resolves two mutually exclusive settings by keeping the one whose source takes precedence. Fails
-/// if they have the same source.
-pub fn one_of(
-    a: Option<Given>,
-    b: Option<Given>,
-) -> Result<(Option<Given>, Option<Given>), Failure> {
-    match (a, b) {
-        (Some(a), Some(b)) if a.source == b.source => Err(Failure::config(format!(
-            "{a} and {b} are both given, but are mutually exclusive; leave one of them out"
-        ))),
-        (Some(a), Some(b)) => {
-            Ok(if a.source > b.source { (Some(a), None) } else { (None, Some(b)) })
+            let typed = given(source, SettingList::Joined(typed));
+            let in_file = in_file.map(|lines| given(Source::File, lines));
+            let is_there = |given: &Given| !is_blank(&given.line());
+            selected.insert(name, Some(typed).filter(is_there).or(in_file.filter(is_there)));
         }
-        either => Ok(either),
+        Self { file: path, given: selected }
+    }
+
+    /// Returns a setting, if it is given.
+    pub fn get(&self, name: &str) -> Option<Given> {
+        self.given.get(name).expect("invariant: `flags` declares the setting").clone()
+    }
+
+    /// Parses a setting, if it is given.
+    pub fn read<T>(
+        &self,
+        name: &str,
+        parser: impl Fn(&str) -> Result<T, String>,
+    ) -> Result<Option<T>, Failure> {
+        self.get(name).map(|given| given.parse(parser)).transpose()
+    }
+
+    /// Parses a boolean setting, which is off unless it is given.
+    pub fn is_on(&self, name: &str) -> Result<bool, Failure> {
+        Ok(self.read(name, amounts::switch)? == Some(true))
+    }
+
+    /// Returns whether an address in one of these settings asks for TLS.
+    pub fn asks_for_tls(&self, names: &[&str]) -> bool {
+        let mut given = names.iter().filter_map(|name| self.get(name));
+        given.any(|given| addresses::asks_for_tls(&given.line()))
+    }
+
+    /// Resolves two mutually exclusive settings by keeping the one whose source takes precedence.
+    /// Fails if they have the same source.
+    pub fn keep_one_of(&mut self, names: [&'static str; 2]) -> Result<(), Failure> {
+        let [Some(a), Some(b)] = names.map(|name| self.get(name)) else { return Ok(()) };
+        if a.source == b.source {
+            return Err(Failure::config(format!(
+                "{a} and {b} are both given, but are mutually exclusive; leave one of them out"
+            )));
+        }
+        self.given.insert(if a.source > b.source { b.name } else { a.name }, None);
+        Ok(())
     }
 }

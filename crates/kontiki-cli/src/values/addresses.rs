@@ -17,10 +17,6 @@ pub const PORT: u16 = 7601;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Addresses(pub Vec<String>);
 
-/// The initial members, with their node ids.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Members(pub Vec<(NodeId, String)>);
-
 /// Parses an address to connect to, which needs a host and a nonzero port.
 pub fn called(typed: &str, port: Option<u16>) -> Result<String, String> {
     let address = plain(typed, port)?;
@@ -153,11 +149,11 @@ pub fn is_plain_list(typed: &str) -> bool {
 
 /// Parses the initial members: `1=HOST:PORT,2=HOST:PORT`, or `HOST:PORT,HOST:PORT`. A list without
 /// ids gets placeholder ids, counted from 1.
-pub fn members(typed: &str) -> Result<Members, String> {
+pub fn members(typed: &str) -> Result<Vec<(NodeId, String)>, String> {
     if is_plain_list(typed) {
         let Addresses(all) =
             list(typed).map_err(|why| format!("{why} (a member is HOST:PORT or ID=HOST:PORT)"))?;
-        return Ok(Members((1..).map(NodeId).zip(all).collect()));
+        return Ok((1..).map(NodeId).zip(all).collect());
     }
     // There may be spaces around the `=` too.
     let joined = bare(typed).split('=').map(str::trim).collect::<Vec<_>>().join("=");
@@ -172,7 +168,7 @@ pub fn members(typed: &str) -> Result<Members, String> {
     };
     let mut members = items(&joined).map(member).collect::<Result<Vec<_>, String>>()?;
     members.sort_by_key(|(id, _)| *id);
-    Ok(Members(members))
+    Ok(members)
 }
 
 #[cfg(test)]
@@ -257,7 +253,7 @@ mod tests {
 
     #[test]
     fn members_have_numbers() {
-        let expected = Members(vec![(NodeId(1), "a:1".to_owned()), (NodeId(2), "b:2".to_owned())]);
+        let expected = vec![(NodeId(1), "a:1".to_owned()), (NodeId(2), "b:2".to_owned())];
         for typed in [
             "1=a:1,2=b:2",
             "2=b:2, 1=a:1,",
