@@ -4,7 +4,7 @@
 
 pub mod access;
 mod backup;
-mod check;
+pub mod check;
 mod console;
 pub mod coordination;
 mod copies;
@@ -16,7 +16,7 @@ pub mod high;
 pub mod local;
 pub mod low;
 pub mod namespace;
-mod node;
+pub mod node;
 pub mod partition;
 pub mod recipes;
 #[cfg(test)]
@@ -25,8 +25,10 @@ pub mod replicas;
 mod shared;
 pub mod typed;
 
-pub use copies::{BackupTo, Recover, Restore, RestoreInto, RestorePrefix};
+pub use copies::{BackupTo, Restore, RestoreInto, RestorePrefix};
 pub use effect::warnings;
 pub use empty::refuse_empty;
-pub use high::{Condition, Expiry, Export, HighArgs, Import, KeySpan, Scan, Source, Target, Task};
+pub use high::{
+    Condition, Expiry, Export, Guarded, HighArgs, Import, KeySpan, Source, Target, Task,
+};
 pub use low::{LowArgs, OutputFormat};

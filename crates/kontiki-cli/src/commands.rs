@@ -59,19 +59,9 @@ use crate::settings::{CredentialSources, Credentials};
 
 /// Runs the requested command.
 pub async fn run(args: HighArgs) -> Result<(), Stop> {
-    let HighArgs {
-        endpoints,
-        credentials,
-        namespace,
-        output,
-        encoding,
-        timeout,
-        explain,
-        task,
-        ..
-    } = args;
-    let explain = Explain(explain.then_some(output));
-    let output = Output { format: output, encoding };
+    let HighArgs { endpoints, credentials, namespace, encoding, timeout, .. } = args;
+    let explain = Explain(args.explain.then_some(args.output));
+    let output = Output { format: args.output, encoding };
     let asks_for_tls = credentials.needs_tls;
     let credentials = || CredentialSources::of_client(&credentials)?.load();
     let connect = async || connect(&endpoints, timeout, credentials()?).await;
@@ -80,7 +70,7 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
         Ok::<_, Stop>(connect().await?.namespace(namespace.unwrap_or(DEFAULT_NAME)).await?)
     };
 
-    match task {
+    match args.task {
         Task::Server(settings) => server::run(*settings).await,
         Task::Local(asked) => local::run(asked, timeout, output).await,
         Task::Secret => cert::secret(output),
@@ -109,25 +99,21 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
         Task::Get { key, raw, level } => {
             explain.run(keys::get(&with_keys().await?, output, key, raw, level)).await
         }
-        Task::Put { key, value, expiry, conditions, force } => {
-            explain
-                .run(keys::put(&with_keys().await?, output, key, value, expiry, conditions, force))
-                .await
+        Task::Put { to, value, expiry } => {
+            explain.run(keys::put(&with_keys().await?, output, to, value, expiry)).await
         }
-        Task::Add { key, increment, conditions, force } => {
-            explain
-                .run(keys::add(&with_keys().await?, output, key, increment, conditions, force))
-                .await
+        Task::Add(to, increment) => {
+            explain.run(keys::add(&with_keys().await?, output, to, increment)).await
         }
         Task::Ttl(key) => keys::ttl(&with_keys().await?, output, key).await,
         Task::Touch(key, ttl) => keys::touch(&with_keys().await?, output, key, ttl).await,
-        Task::Delete { key, conditions, force } => {
-            explain.run(keys::delete(&with_keys().await?, output, key, conditions, force)).await
-        }
+        Task::Delete(to) => explain.run(keys::delete(&with_keys().await?, output, to)).await,
         Task::DeleteRange { span, force } => {
             explain.run(keys::delete_range(&with_keys().await?, output, span, force)).await
         }
-        Task::Scan(scan) => explain.run(keys::scan(&with_keys().await?, output, scan)).await,
+        Task::Scan(span, asked) => {
+            explain.run(keys::scan(&with_keys().await?, output, span, asked)).await
+        }
         Task::Watch { options, keys_only } => {
             watch::run(&with_keys().await?, output, options, keys_only).await
         }
@@ -167,27 +153,13 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
         }
         Task::Doctor => doctor::run(&connect().await?, output).await,
         Task::Slow => slow::list(&connect().await?, output).await,
-        Task::Check { partition, discard_diverged } => {
-            check::run(&connect().await?, output, partition, discard_diverged).await
-        }
+        Task::Check(asked) => check::run(&connect().await?, output, asked).await,
         Task::Console(listen) => console::run(with_keys().await?, output, listen).await,
         Task::Partition(task) => partition::run(&with_keys().await?, output, task).await,
         Task::Transactions => txn::list(&connect().await?, output).await,
-        Task::Nodes => node::list(&connect().await?, output).await,
-        Task::CanStop { nodes, wait } => {
-            node::can_stop(&connect().await?, output, &nodes, wait).await
-        }
-        Task::Decommission { node, wait } => {
-            node::decommission(&connect().await?, output, &node, wait).await
-        }
-        Task::RemoveNode { node, force } => {
-            node::remove(&connect().await?, output, &node, force).await
-        }
-        Task::Readmit(node) => node::readmit(&connect().await?, output, &node).await,
+        Task::Node(command) => node::run(&connect().await?, output, command).await,
         Task::Replicas(change) => replicas::run(&connect().await?, namespace, output, change).await,
-        Task::TransferLeader { partition, node } => {
-            cluster::transfer_leader(&connect().await?, output, partition, &node).await
-        }
+        Task::TransferLeader(to) => cluster::transfer_leader(&connect().await?, output, to).await,
     }
 }
 

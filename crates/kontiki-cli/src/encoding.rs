@@ -97,13 +97,13 @@ impl Encoding {
 
     /// Adds the bytes to a JSON object as the field `name`, `name_hex` or `name_base64`, depending
     /// on the encoding used.
-    pub fn add_field(self, object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
+    pub fn add_field(self, object: &mut Value, name: &str, bytes: &[u8]) {
         let (name, text) = match (self, std::str::from_utf8(bytes)) {
             (Self::Text, Ok(text)) => (name.to_owned(), text.to_owned()),
             (Self::Hex, _) => (format!("{name}_hex"), hex::encode(bytes)),
             (Self::Text | Self::Base64, _) => (format!("{name}_base64"), BASE64.encode(bytes)),
         };
-        object.insert(name, Value::String(text));
+        object[name] = Value::String(text);
     }
 
     /// Returns the encoding's name, as `--encoding` accepts it.
@@ -144,7 +144,9 @@ pub fn take_field(
     found.ok_or_else(|| format!("it has no `{name}` (nor `{name}_hex` nor `{name}_base64`)"))
 }
 
-fn show_text(bytes: &[u8]) -> String {
+/// Formats text on one line and without control characters, such as a message from a node.
+pub fn show_text(text: impl AsRef<[u8]>) -> String {
+    let bytes = text.as_ref();
     let mut out = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {
@@ -213,8 +215,9 @@ mod tests {
     fn json_fields_are_exact_and_read_back() {
         for bytes in [b"plain".as_slice(), b"", b"\xff\x00", b"a\nb\\", "å".as_bytes()] {
             for encoding in ALL {
-                let mut object = Map::new();
+                let mut object = serde_json::json!({});
                 encoding.add_field(&mut object, "key", bytes);
+                let Value::Object(mut object) = object else { panic!("it stays an object") };
                 assert_eq!(object.len(), 1);
                 assert_eq!(
                     take_field(&mut object, "key", encoding).expect("reads back"),

@@ -67,6 +67,11 @@ impl Failure {
         Self { exit: Exit::NotFound, kind: "refused", message: message.into() }
     }
 
+    /// The cluster or a node does not serve.
+    pub fn unavailable(message: impl Into<String>) -> Self {
+        Self { exit: Exit::Unavailable, kind: "unavailable", message: message.into() }
+    }
+
     /// An I/O operation failed.
     pub fn file(action: impl fmt::Display, error: &std::io::Error) -> Self {
         Self { exit: Exit::Storage, kind: "io", message: format!("{action} failed: {error}") }

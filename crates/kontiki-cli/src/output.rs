@@ -12,7 +12,7 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::Signal;
 use nix::sys::stat::{SFlag, fstat};
-use serde_json::{Map, Value};
+use serde_json::{Value, json};
 
 pub use self::listing::Listing;
 use crate::args::OutputFormat;
@@ -109,10 +109,11 @@ pub async fn reader_gone() {
 }
 
 /// Formats a table without borders, like `ls -l`, which is easy to read and to process with awk.
-pub fn table(header: Option<&[&str]>, rows: impl IntoIterator<Item = Vec<String>>) -> String {
+/// The header may be empty.
+pub fn table(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
-    if let Some(header) = header {
+    if !header.is_empty() {
         table.set_header(header);
     }
     // Escape each cell now, so that the columns are as wide as what is printed, and no cell can
@@ -126,7 +127,12 @@ pub fn table(header: Option<&[&str]>, rows: impl IntoIterator<Item = Vec<String>
 
 /// Formats named facts, one on each line.
 pub fn facts(facts: Vec<(&str, String)>) -> String {
-    table(None, facts.into_iter().map(|(name, fact)| vec![name.to_owned(), fact]))
+    table(&[], facts.into_iter().map(|(name, fact)| vec![name.to_owned(), fact]))
+}
+
+/// Formats a cell, with a dash if it has no value.
+pub fn or_dash(cell: Option<impl ToString>) -> String {
+    cell.map_or_else(|| "-".to_owned(), |cell| cell.to_string())
 }
 
 /// Formats a count, which is only a lower bound if counting has stopped early.
@@ -142,33 +148,24 @@ pub fn version(version: Version) -> Value {
 
 impl Output {
     /// Prints either the human-readable or the JSON form, depending on the output format.
-    pub fn print(
-        self,
-        human: impl FnOnce() -> String,
-        json: impl FnOnce() -> Value,
-    ) -> Result<(), Stop> {
+    pub fn print(self, human: impl AsRef<str>, json: Value) -> Result<(), Stop> {
         match self.format {
-            OutputFormat::Table => line(&human()),
-            OutputFormat::Json => line(&json().to_string()),
+            OutputFormat::Table => line(human.as_ref()),
+            OutputFormat::Json => line(&json.to_string()),
         }
     }
 
     /// Prints the confirmation of a completed change. The change has been applied even if writing
     /// to standard output fails, so human-readable text then goes to standard error instead. A
     /// failed write is an error only with JSON output.
-    pub fn confirm(
-        self,
-        human: impl Fn() -> String,
-        json: impl FnOnce() -> Value,
-    ) -> Result<(), Stop> {
+    pub fn confirm(self, human: impl AsRef<str>, json: Value) -> Result<(), Stop> {
         match (self.print(&human, json), self.format) {
             (Err(Stop::Failed(failure)), OutputFormat::Table) => {
-                say(&format!("{}\nkontiki: {failure}", human()));
+                say(&format!("{}\nkontiki: {failure}", human.as_ref()));
                 Ok(())
             }
             (Err(Stop::Failed(failure)), OutputFormat::Json) => {
-                Err(Failure { message: format!("it is done, but {}", failure.message), ..failure }
-                    .into())
+                Err(Failure { message: format!("it is done, but {failure}"), ..failure }.into())
             }
             (told, _) => told,
         }
@@ -176,20 +173,14 @@ impl Output {
 
     /// Converts a row to JSON losslessly.
     pub fn row(self, row: &Row, with_value: bool) -> Value {
-        let mut object = Map::new();
-        self.encoding.add_field(&mut object, "key", &row.key);
-        if with_value {
-            self.encoding.add_field(&mut object, "value", &row.value);
-        }
-        object.insert("version".to_owned(), version(row.version));
-        Value::Object(object)
+        let object = self.with_field(json!({ "version": version(row.version) }), "key", &row.key);
+        if with_value { self.with_field(object, "value", &row.value) } else { object }
     }
 
     /// Adds bytes to a JSON object. See [`Encoding::add_field`].
-    pub fn add_field(self, object: &mut Value, name: &str, bytes: &[u8]) {
-        if let Some(fields) = object.as_object_mut() {
-            self.encoding.add_field(fields, name, bytes);
-        }
+    pub fn with_field(self, mut object: Value, name: &str, bytes: &[u8]) -> Value {
+        self.encoding.add_field(&mut object, name, bytes);
+        object
     }
 
     /// Formats a whole key, so that it can be typed back.
@@ -214,7 +205,7 @@ mod tests {
     #[test]
     fn a_table_has_no_frame_and_no_trailing_spaces() {
         let text = table(
-            Some(&["KEY", "VALUE"]),
+            &["KEY", "VALUE"],
             [vec!["a".to_owned(), "1".to_owned()], vec!["long".to_owned(), String::new()]],
         );
         assert_eq!(text, "KEY   VALUE\na     1\nlong");
@@ -222,7 +213,7 @@ mod tests {
 
     #[test]
     fn a_row_stays_on_one_line() {
-        assert_eq!(table(None, [vec!["a\nb\tc\u{1b}".to_owned()]]), r"a\x0ab\x09c\x1b");
+        assert_eq!(table(&[], [vec!["a\nb\tc\u{1b}".to_owned()]]), r"a\x0ab\x09c\x1b");
     }
 
     #[test]

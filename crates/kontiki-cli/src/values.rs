@@ -178,9 +178,13 @@ pub fn show_bytes(bytes: u64) -> String {
     unit.map_or_else(|| format!("{bytes} B"), |unit| format!("{size:.1} {unit}"))
 }
 
-/// A count of rows for people: `1 row`, `7 rows`.
+/// A count for people: `1 key`, `7 keys`.
+pub fn counted(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
 pub fn show_rows(rows: u64) -> String {
-    if rows == 1 { "1 row".to_owned() } else { format!("{rows} rows") }
+    counted(rows, "row")
 }
 
 /// Converts a time in ms since the Unix epoch. The result is at most the end of the year 9999,

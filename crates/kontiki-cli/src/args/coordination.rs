@@ -99,7 +99,7 @@ pub enum LeaseCommand {
 
 /// Returns the reason for a rejection, without the surrounding text that describes it as an invalid
 /// request.
-fn reason(reject: Reject) -> String {
+pub(super) fn reason(reject: Reject) -> String {
     match reject {
         Reject::Invalid { reason } => reason,
         other => other.to_string(),

@@ -1,12 +1,12 @@
-//! The validated arguments of `backup`, `restore` and `recover`.
+//! The validated arguments of `backup` and `restore`.
 
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use kontiki::Level;
 use kontiki_backup::Location;
 
 use super::backup::ChoiceArgs;
+use super::low::NewClusterArgs;
 use crate::failure::Failure;
 use crate::settings::{InitialPartitioning, TypedLocation};
 use crate::values::times::At;
@@ -53,12 +53,7 @@ pub struct Restore {
     pub data: PathBuf,
     /// How to partition the new cluster. `None` keeps the partitioning of the old one.
     pub partitioning: Option<InitialPartitioning>,
-    /// The number of replicas per partition. `None` keeps that of the old cluster.
-    pub replicas: Option<u32>,
-    /// The new cluster's name. `None` keeps the old name.
-    pub cluster_name: Option<String>,
-    /// The cluster level (feature version) of the new cluster. `None` selects the newest.
-    pub level_max: Option<Level>,
+    pub cluster: NewClusterArgs,
 }
 
 /// The arguments for restoring a backup as a namespace of a running cluster.
@@ -87,24 +82,4 @@ pub struct RestorePrefix {
     pub table: Option<String>,
     /// Whether the cluster may have keys under the prefix.
     pub replace: bool,
-}
-
-/// The arguments of `recover`, which builds a new cluster from the surviving data directories of an
-/// old one.
-#[derive(Debug)]
-pub struct Recover {
-    /// The surviving data directories.
-    pub from: Vec<PathBuf>,
-    /// The new data directory.
-    pub to: PathBuf,
-    /// Whether to proceed even if the old cluster is healthy.
-    pub force: bool,
-    /// Whether to proceed even if keys are lost.
-    pub accept_loss: bool,
-    /// Replicas of each partition of the new cluster. `None` keeps those of the old one.
-    pub replicas: Option<u32>,
-    /// The new cluster's name. `None` keeps the old name.
-    pub cluster_name: Option<String>,
-    /// The cluster level (feature version) of the new cluster. `None` selects the newest.
-    pub level_max: Option<Level>,
 }

@@ -57,12 +57,12 @@ fn obeyed(task: &Task) -> Vec<Options> {
     match task {
         Task::Get { .. }
         | Task::Put { .. }
-        | Task::Add { .. }
+        | Task::Add(..)
         | Task::Ttl(_)
         | Task::Touch(..)
-        | Task::Delete { .. }
+        | Task::Delete(_)
         | Task::DeleteRange { .. }
-        | Task::Scan(_)
+        | Task::Scan(..)
         | Task::Watch { .. }
         | Task::Lock(..)
         | Task::Locks(_)
@@ -92,14 +92,10 @@ fn obeyed(task: &Task) -> Vec<Options> {
         | Task::LocalStatus { .. }
         | Task::Slow
         | Task::Doctor
-        | Task::Check { .. }
+        | Task::Check(_)
         | Task::Partition(PartitionTask::Settings(_))
-        | Task::Nodes
-        | Task::CanStop { .. }
-        | Task::Decommission { .. }
-        | Task::RemoveNode { .. }
-        | Task::Readmit(_)
-        | Task::TransferLeader { .. }
+        | Task::Node(_)
+        | Task::TransferLeader(_)
         | Task::Namespace(_)
         | Task::User(UserCommand::Add { .. } | UserCommand::Remove { .. })
         | Task::Access(_)

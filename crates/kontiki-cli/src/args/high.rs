@@ -6,17 +6,18 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use kontiki::admin::{NamespaceChange, PartitionId, key};
+use kontiki::admin::{NamespaceChange, key};
 use kontiki::namespace::DEFAULT_NAME;
 use kontiki::{Increment, ReadLevel, Version, WatchOptions};
 
 use super::access::{AccessCommand, CertCommand, UserCommand};
 use super::backup::{BackupArgs, BackupCommand, VerifyArgs};
+use super::check::CheckArgs;
 use super::coordination::{LeaseCommand, LockArgs, WatchArgs};
-use super::copies::{BackupTo, Recover, Restore, RestoreInto, RestorePrefix, source};
+use super::copies::{BackupTo, Restore, RestoreInto, RestorePrefix, source};
 use super::low::{
     Command, DeleteArgs, ExportArgs, Foreign, ImportArgs, LowArgs, OutputFormat, PutArgs,
-    RecoverArgs, RestoreArgs, TxnCommand, Typed,
+    RecoverArgs, RestoreArgs, ScanArgs, TransferLeaderArgs, TxnCommand, Typed,
 };
 use super::node::NodeCommand;
 use super::partition::PartitionTask;
@@ -28,7 +29,6 @@ use crate::failure::Failure;
 use crate::settings::{
     CredentialArgs, InitialPartitioning, LogFormat, ServerSettings, SettingList, TypedLocation,
 };
-use crate::values::NodeName;
 use crate::values::addresses::Addresses;
 
 /// The default log filter of a server. At `info`, openraft would log every action of every Raft
@@ -95,41 +95,18 @@ pub enum Task {
     },
     /// Set one key.
     Put {
-        /// The key.
-        key: Bytes,
-        /// The value or its source.
+        to: Guarded,
         value: Source,
-        /// When the key expires.
         expiry: Expiry,
-        /// The conditions that the key must meet for the write to be applied.
-        conditions: Vec<Condition>,
-        /// Whether to write even to part of an indexed table.
-        force: bool,
     },
     /// Add to a counter.
-    Add {
-        /// The key.
-        key: Bytes,
-        /// The amount to add, the counter's allowed range, and the TTL.
-        increment: Increment,
-        /// The conditions that the key must meet for the write to be applied.
-        conditions: Vec<Condition>,
-        /// Whether to write even to part of an indexed table.
-        force: bool,
-    },
+    Add(Guarded, Increment),
     /// Print the remaining TTL of a key.
     Ttl(Bytes),
     /// Give a key a new TTL.
     Touch(Bytes, Duration),
     /// Remove one key.
-    Delete {
-        /// The key.
-        key: Bytes,
-        /// The conditions that the key must meet for the delete to be applied.
-        conditions: Vec<Condition>,
-        /// Whether to write even to part of an indexed table.
-        force: bool,
-    },
+    Delete(Guarded),
     /// Remove a range.
     DeleteRange {
         /// The keys.
@@ -138,7 +115,7 @@ pub enum Task {
         force: bool,
     },
     /// List rows.
-    Scan(Scan),
+    Scan(KeySpan, ScanArgs),
     /// Watch keys, and print each write to them.
     Watch {
         /// The keys to watch, and how.
@@ -175,7 +152,7 @@ pub enum Task {
     /// Bring back the keys under a prefix from a backup.
     RestorePrefix(RestorePrefix),
     /// Create a new cluster from the surviving data directories of an old one.
-    Recover(Recover),
+    Recover(RecoverArgs),
     /// Show the status of the nodes.
     Status,
     /// Check whether one node is ready.
@@ -188,69 +165,32 @@ pub enum Task {
     Slow,
     /// List the problems of the cluster.
     Doctor,
-    /// Compare the replicas of one partition, or of all if `None`.
-    Check { partition: Option<PartitionId>, discard_diverged: bool },
+    Check(CheckArgs),
     /// Show or change the partitions.
     Partition(PartitionTask),
     /// Serve the web console at this address.
     Console(std::net::SocketAddr),
     /// List the transactions in progress.
     Transactions,
-    /// List the nodes.
-    Nodes,
-    /// Check whether nodes can be stopped.
-    CanStop {
-        /// The nodes that would stop together.
-        nodes: Vec<NodeName>,
-        /// Whether to wait until the nodes can be stopped safely.
-        wait: bool,
-    },
-    /// Move all replicas off a node.
-    Decommission {
-        /// The node.
-        node: NodeName,
-        /// Whether to wait until the node holds no replicas.
-        wait: bool,
-    },
-    /// Remove a node from the cluster permanently.
-    RemoveNode {
-        /// The node.
-        node: NodeName,
-        /// Whether to remove the node even if it responds.
-        force: bool,
-    },
-    /// Let a node that was decommissioned or removed rejoin the cluster.
-    Readmit(NodeName),
+    Node(NodeCommand),
     /// Change the number of replicas, or show it if `None`.
     Replicas(Option<ReplicasChange>),
     /// Transfer the leadership of a partition to another node.
-    TransferLeader {
-        /// The partition.
-        partition: PartitionId,
-        /// The new leader.
-        node: NodeName,
-    },
+    TransferLeader(TransferLeaderArgs),
     /// Print a shell completion script.
     Completions(clap_complete::Shell),
     /// Write the man pages to a directory.
     ManPages(PathBuf),
 }
 
-/// The arguments of `scan`.
+/// The key of a write, and what guards it.
 #[derive(Debug)]
-pub struct Scan {
-    /// The key range.
-    pub span: KeySpan,
-    /// The maximum number of rows, or `None` for no limit.
-    pub limit: Option<u64>,
-    /// Whether to scan in descending key order.
-    pub reverse: bool,
-    /// Whether to omit values.
-    pub keys_only: bool,
-    /// Whether to print only the number of rows.
-    pub count: bool,
-    /// The consistency level of the read.
-    pub level: ReadLevel,
+pub struct Guarded {
+    pub key: Bytes,
+    /// The conditions that the key must meet for the write to be applied.
+    pub conditions: Vec<Condition>,
+    /// Whether to write even to part of an indexed table.
+    pub force: bool,
 }
 
 /// What to import, and how.
@@ -465,23 +405,16 @@ fn task(command: Command, namespace: Option<&str>, encoding: Encoding) -> Result
             Task::Get { key: key_of(&args.key, encoding)?, raw: args.raw, level: args.level.level }
         }
         Command::Put(args) => put(args, encoding)?,
-        Command::Add(args) => Task::Add {
-            key: key_of(&args.key, encoding)?,
-            increment: args.increment()?,
-            force: args.force,
-            conditions: conditions(args.conditions, encoding)?,
-        },
+        Command::Add(args) => {
+            let key = key_of(&args.key, encoding)?;
+            let increment = args.increment()?;
+            let conditions = conditions(args.conditions, encoding)?;
+            Task::Add(Guarded { key, conditions, force: args.force }, increment)
+        }
         Command::Ttl { key } => Task::Ttl(key_of(&key, encoding)?),
         Command::Touch { key, ttl } => Task::Touch(key_of(&key, encoding)?, ttl),
         Command::Delete(args) => delete(args, encoding)?,
-        Command::Scan(args) => Task::Scan(Scan {
-            span: span(&args.range, encoding)?,
-            limit: (args.limit > 0).then_some(args.limit),
-            reverse: args.reverse,
-            keys_only: args.keys_only,
-            count: args.count,
-            level: args.level.level,
-        }),
+        Command::Scan(args) => Task::Scan(span(&args.range, encoding)?, args),
         Command::Watch(args) => watch(args, encoding)?,
         Command::Lock(args) => Task::Lock(encoding.decode_key("name", &args.name)?, args),
         Command::Locks(args) => Task::Locks(args),
@@ -492,53 +425,24 @@ fn task(command: Command, namespace: Option<&str>, encoding: Encoding) -> Result
         Command::Export(args) => export(args, encoding)?,
         Command::Backup(args) => backup(args)?,
         Command::Restore(args) => restore(args, namespace, encoding)?,
-        Command::Recover(RecoverArgs {
-            from,
-            to,
-            force,
-            accept_loss,
-            replicas,
-            cluster_name,
-            level_max,
-        }) => Task::Recover(Recover {
-            from,
-            to,
-            force,
-            accept_loss,
-            replicas,
-            cluster_name,
-            level_max,
-        }),
+        Command::Recover(args) => Task::Recover(args),
         Command::Status(args) if args.local => {
             Task::LocalStatus { has_endpoints: args.has_endpoints }
         }
         Command::Status(_) => Task::Status,
         Command::Doctor => Task::Doctor,
         Command::Slow => Task::Slow,
-        Command::Check(args) => {
-            Task::Check { partition: args.partition, discard_diverged: args.discard_diverged }
-        }
+        Command::Check(args) => Task::Check(args),
         Command::Console(args) => Task::Console(args.listen),
         Command::Txn(TxnCommand::List) => Task::Transactions,
         Command::Partitions => Task::Partition(PartitionTask::List),
         Command::Partition(command) => Task::Partition(command.checked(encoding)?),
-        Command::Nodes | Command::Node(NodeCommand::List) => Task::Nodes,
-        Command::Node(NodeCommand::CanStop(args)) => {
-            Task::CanStop { nodes: args.nodes, wait: args.wait }
-        }
-        Command::Node(NodeCommand::Decommission(args)) => {
-            Task::Decommission { node: args.node, wait: args.wait }
-        }
-        Command::Node(NodeCommand::Remove(low)) => {
-            Task::RemoveNode { node: low.node, force: low.force }
-        }
-        Command::Node(NodeCommand::Readmit(args)) => Task::Readmit(args.node),
+        Command::Nodes => Task::Node(NodeCommand::List),
+        Command::Node(command) => Task::Node(command),
         Command::Replicas { command } => {
             Task::Replicas(command.map(|command| command.checked(namespace)).transpose()?)
         }
-        Command::TransferLeader(args) => {
-            Task::TransferLeader { partition: args.partition, node: args.node }
-        }
+        Command::TransferLeader(args) => Task::TransferLeader(args),
         Command::Namespace(command) => Task::Namespace(command.change()),
         Command::Etcd(command) => Task::Etcd(command),
         Command::Secret => Task::Secret,
@@ -593,18 +497,7 @@ fn restore(
         keys if keys.trim_matches(',').is_empty() => args.partitions.map(InitialPartitioning::Even),
         keys => Some(InitialPartitioning::at(&SettingList::Joined(keys), encoding)?),
     };
-    let replicas = args.replicas;
-    let cluster_name = args.cluster_name;
-    let level_max = args.level_max;
-    Ok(Task::Restore(Restore {
-        partitioning,
-        from,
-        is_chosen,
-        data,
-        replicas,
-        cluster_name,
-        level_max,
-    }))
+    Ok(Task::Restore(Restore { partitioning, from, is_chosen, data, cluster: args.cluster }))
 }
 
 fn backup(args: BackupArgs) -> Result<Task, Failure> {
@@ -643,19 +536,16 @@ fn put(args: PutArgs, encoding: Encoding) -> Result<Task, Failure> {
     let value = Source::of(args.value, args.value_file, encoding)?;
     let expiry =
         if args.keep_ttl { Expiry::Kept } else { args.ttl.map_or(Expiry::Never, Expiry::After) };
-    Ok(Task::Put {
-        key: key_of(&args.key, encoding)?,
-        value,
-        expiry,
-        conditions: conditions(args.conditions, encoding)?,
-        force: args.force,
-    })
+    let key = key_of(&args.key, encoding)?;
+    let conditions = conditions(args.conditions, encoding)?;
+    Ok(Task::Put { to: Guarded { key, conditions, force: args.force }, value, expiry })
 }
 
 fn delete(args: DeleteArgs, encoding: Encoding) -> Result<Task, Failure> {
     let conditions = conditions(args.conditions, encoding)?;
     if let Some(typed) = args.key {
-        return Ok(Task::Delete { key: key_of(&typed, encoding)?, conditions, force: args.force });
+        let key = key_of(&typed, encoding)?;
+        return Ok(Task::Delete(Guarded { key, conditions, force: args.force }));
     }
     if !conditions.is_empty() {
         return Err(Failure::usage(
@@ -755,28 +645,22 @@ fn import(args: ImportArgs, namespace: Option<&str>) -> Task {
         let mut name = file.as_os_str().to_owned();
         // An import into one namespace must not resume from the checkpoint of an import into
         // another.
-        name.push(
-            namespace
-                .filter(|name| *name != DEFAULT_NAME)
-                .map(|name| format!(".{name}"))
-                .unwrap_or_default(),
-        );
+        if let Some(namespace) = namespace.filter(|name| *name != DEFAULT_NAME) {
+            name.push(format!(".{namespace}"));
+        }
         name.push(".kontiki-import");
         Some(PathBuf::from(name))
     };
     let state = args.state.or_else(beside);
-    let restart = args.restart;
-    let concurrency = args.concurrency as usize;
-    let retry_timeout = args.patience;
     Task::Import(Import {
         file,
         from: args.from,
         state,
-        restart,
+        restart: args.restart,
         if_absent: (args.if_absent || args.overwrite).then_some(args.if_absent),
         force: args.force,
-        concurrency,
-        retry_timeout,
+        concurrency: args.concurrency as usize,
+        retry_timeout: args.patience,
     })
 }
 

@@ -576,17 +576,8 @@ pub struct RestoreArgs {
     /// Partition boundaries of the new cluster: KEY,KEY,... in the encoding of --encoding
     #[arg(long, value_name = "KEYS")]
     pub boundaries: Vec<String>,
-    /// Replicas per partition of the new cluster, once it has enough nodes
-    /// [default: those of the old one]
-    #[arg(long, value_parser = amounts::count::<u32>, value_name = "N")]
-    pub replicas: Option<u32>,
-    /// Name of the new cluster [default: that of the old one]
-    #[arg(long, value_name = "NAME")]
-    pub cluster_name: Option<String>,
-    /// Cluster level of the new cluster, for servers that run with --level-max
-    /// [default: the newest that this program knows]
-    #[arg(long, value_name = "N", value_parser = crate::settings::level)]
-    pub level_max: Option<Level>,
+    #[command(flatten)]
+    pub cluster: NewClusterArgs,
 }
 
 /// Arguments of `recover`.
@@ -612,6 +603,13 @@ pub struct RecoverArgs {
     /// replica check. Without it, the command only lists them
     #[arg(long)]
     pub accept_loss: bool,
+    #[command(flatten)]
+    pub cluster: NewClusterArgs,
+}
+
+/// The cluster that `restore` or `recover` creates.
+#[derive(Debug, Args)]
+pub struct NewClusterArgs {
     /// Replicas per partition of the new cluster, once it has enough nodes
     /// [default: those of the old one]
     #[arg(long, value_parser = amounts::count::<u32>, value_name = "N")]

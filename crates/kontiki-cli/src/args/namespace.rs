@@ -2,10 +2,10 @@
 
 use clap::{Args, Subcommand};
 use kontiki::admin::{NamespaceChange, QuotaChange, Quotas};
-use kontiki::error::Reject;
 use kontiki::limits;
 use kontiki::namespace::check_name;
 
+use super::coordination::reason;
 use crate::values::amounts;
 
 /// What to do with namespaces.
@@ -83,11 +83,8 @@ pub struct QuotaArgs {
 
 /// Parses the name of a namespace.
 pub fn name(typed: &str) -> Result<String, String> {
-    match check_name(typed.trim()) {
-        Ok(()) => Ok(typed.trim().to_owned()),
-        Err(Reject::Invalid { reason }) => Err(reason),
-        Err(other) => Err(other.to_string()),
-    }
+    check_name(typed.trim()).map_err(reason)?;
+    Ok(typed.trim().to_owned())
 }
 
 fn limit(typed: &str, amount: fn(&str) -> Result<u64, String>) -> Result<u64, String> {

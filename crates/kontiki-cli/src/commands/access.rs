@@ -146,22 +146,15 @@ async fn status(client: &Client, output: Output) -> Result<(), Stop> {
         .filter_map(|(node, report)| Some((node, report.ok()?.keyless)));
     let keyless: Vec<_> =
         reports.flat_map(|(node, hosts)| hosts.into_iter().map(move |host| (node, host))).collect();
-    let human = || {
-        let nodes = output::table(Some(&["NODE", "MODE", "RULES", "CONFIRMED", "TLS"]), rows);
+    let mut human = output::table(&["NODE", "MODE", "RULES", "CONFIRMED", "TLS"], rows);
+    if !keyless.is_empty() {
         let hosts = keyless.iter().map(|(node, one)| {
-            vec![
-                one.host.clone(),
-                node.to_string(),
-                one.connections.to_string(),
-                relative_time(one.last_ms.min(now_ms), now_ms),
-            ]
+            let last = relative_time(one.last_ms.min(now_ms), now_ms);
+            vec![one.host.clone(), node.to_string(), one.connections.to_string(), last]
         });
-        let hosts = output::table(
-            Some(&["HOST WITHOUT A KEY", "AT", "OPEN CONNECTIONS", "LAST CONNECTED"]),
-            hosts,
-        );
-        if keyless.is_empty() { nodes } else { format!("{nodes}\n\n{hosts}") }
-    };
+        let header = ["HOST WITHOUT A KEY", "AT", "OPEN CONNECTIONS", "LAST CONNECTED"];
+        human += &format!("\n\n{}", output::table(&header, hosts));
+    }
 
     let hosts = keyless.iter().map(|(node, one)| {
         json!({
@@ -171,7 +164,7 @@ async fn status(client: &Client, output: Output) -> Result<(), Stop> {
             "last_ms": one.last_ms,
         })
     });
-    output.print(human, || json!({ "nodes": nodes, "keyless": hosts.collect::<Value>() }))
+    output.print(human, json!({ "nodes": nodes, "keyless": hosts.collect::<Value>() }))
 }
 
 async fn refusals(client: &Client, output: Output) -> Result<(), Stop> {
@@ -210,8 +203,8 @@ async fn refusals(client: &Client, output: Output) -> Result<(), Stop> {
         })
     });
     output.print(
-        || output::table(Some(&["NODE", "USER", "HOST", "METHOD", "COUNT", "LAST", "WHY"]), rows),
-        || json!({ "refusals": objects.collect::<Value>() }),
+        output::table(&["NODE", "USER", "HOST", "METHOD", "COUNT", "LAST", "WHY"], rows),
+        json!({ "refusals": objects.collect::<Value>() }),
     )
 }
 
@@ -220,8 +213,8 @@ async fn audit(client: &Client, output: Output, after: u64, follow: bool) -> Res
     while let Some(AuditRow { number, at_ms, user, change }) = rows.try_next().await? {
         let time = crate::values::timestamp(crate::values::time_of(at_ms));
         output.print(
-            || format!("{number:<5} {time:.0}  {user:<12} {change}"),
-            || json!({ "number": number, "at_ms": at_ms, "user": user, "change": change }),
+            format!("{number:<5} {time:.0}  {user:<12} {change}"),
+            json!({ "number": number, "at_ms": at_ms, "user": user, "change": change }),
         )?;
     }
     Ok(())

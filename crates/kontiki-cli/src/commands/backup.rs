@@ -50,7 +50,7 @@ pub async fn run(
     let made = backup.cancel_on(signalled).run().await;
     bar.finish_and_clear();
     let made = made?;
-    output.confirm(|| format!("made: {made}"), || described(&made))
+    output.confirm(format!("made: {made}"), described(&made))
 }
 
 /// Reads and checks every byte of a backup and of the earlier backups in its chain.
@@ -88,10 +88,7 @@ fn verified(
     });
     let header = ["BACKUP", "KIND", "VERSION", "ROWS", "REMOVED", "BYTES"];
     let newest = chain.last().map(|backup| backup.location.to_string()).unwrap_or_default();
-    output.print(
-        || output::table(Some(&header), rows) + &format!("\n{newest} is whole{verdict}"),
-        || object,
-    )
+    output.print(output::table(&header, rows) + &format!("\n{newest} is whole{verdict}"), object)
 }
 
 /// Lists the backups in a location.
@@ -134,14 +131,12 @@ pub async fn list(output: Output, location: Location) -> Result<(), Stop> {
         vec!["BACKUP", "KIND", "TIME", "ROWS", "REMOVED", "BYTES", "CLUSTER", "HISTORY", "STATE"];
     header.retain(|title| has_histories || *title != "HISTORY");
     output.print(
-        || {
-            if listed.is_empty() {
-                format!("{location} holds no backups")
-            } else {
-                output::table(Some(&header), listed.iter().map(row))
-            }
+        if listed.is_empty() {
+            format!("{location} holds no backups")
+        } else {
+            output::table(&header, listed.iter().map(row))
         },
-        || json!({ "backups": listed.iter().map(object).collect::<Vec<_>>() }),
+        json!({ "backups": listed.iter().map(object).collect::<Vec<_>>() }),
     )
 }
 

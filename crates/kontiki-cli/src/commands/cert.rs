@@ -24,7 +24,7 @@ const NODE_VALID: Duration = Duration::from_hours(365 * 24);
 /// Prints a new secret.
 pub fn secret(output: Output) -> Result<(), Stop> {
     let secret = Secret::generate()?;
-    output.print(|| secret.expose().to_owned(), || json!({ "secret": secret.expose() }))
+    output.print(secret.expose(), json!({ "secret": secret.expose() }))
 }
 
 fn needed(secret: Option<Secret>) -> Result<Secret, Failure> {
@@ -36,7 +36,7 @@ fn needed(secret: Option<Secret>) -> Result<Secret, Failure> {
 /// Prints the CA certificate that is derived from the cluster's secret.
 pub fn authority(output: Output, secret: Option<Secret>) -> Result<(), Stop> {
     let pem = needed(secret)?.authority_pem()?;
-    output.print(|| pem.trim_end().to_owned(), || json!({ "certificate": pem }))
+    output.print(pem.trim_end(), json!({ "certificate": pem }))
 }
 
 /// Writes the certificate and private key files for a node.
@@ -68,7 +68,7 @@ pub async fn user(
 ) -> Result<(), Stop> {
     let files = Files::claim(args)?;
     let (token, changed) = client.add_user(&args.name, args.valid).await?;
-    unconfirmed(&changed);
+    unconfirmed(&changed.unconfirmed);
     if secret.is_none() {
         say(
             "kontiki: ca.crt is written only with the secret; use the file that the nodes have, or \
@@ -120,7 +120,7 @@ impl Files {
                 .map_err(|error| Failure::file(format!("writing {}", path.display()), &error))?;
         }
         let names: Vec<_> = all.iter().map(|(path, ..)| path.display().to_string()).collect();
-        output.confirm(|| format!("wrote {}", names.join(", ")), || json!({ "files": names }))
+        output.confirm(format!("wrote {}", names.join(", ")), json!({ "files": names }))
     }
 }
 

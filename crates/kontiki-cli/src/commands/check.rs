@@ -11,34 +11,30 @@ use tokio::time::Instant;
 use super::findings;
 use super::import::bar;
 use crate::args::OutputFormat;
-use crate::encoding::Encoding;
+use crate::args::check::CheckArgs;
+use crate::encoding::show_text;
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Output, Stop};
-use crate::values::show_bytes;
+use crate::values::{counted, show_bytes};
 
 /// The maximum number of partitions that the final error names.
 const NAMED_MAX: usize = 8;
 
 /// Checks one partition or all of them. Exits with 1 if a check found a problem, and otherwise with
 /// 3 if a partition could not be checked.
-pub async fn run(
-    client: &Client,
-    output: Output,
-    only: Option<PartitionId>,
-    discard_diverged: bool,
-) -> Result<(), Stop> {
+pub async fn run(client: &Client, output: Output, asked: CheckArgs) -> Result<(), Stop> {
     let started = Instant::now();
     let down = down_nodes(client).await;
     let mut check = Check {
         client,
-        discard_diverged,
+        discard_diverged: asked.discard_diverged,
         format: output.format,
         bar: bar(None),
         down,
         outcomes: Vec::new(),
         printed: Ok(()),
     };
-    let ended = match only {
+    let ended = match asked.partition {
         Some(partition) => check.partition(partition).await.map(drop),
         None => check.all().await,
     };
@@ -48,22 +44,17 @@ pub async fn run(
     ended?;
     let took = started.elapsed();
     let bytes = outcomes.iter().map(|outcome| outcome.bytes).sum();
-    let human = || {
-        let passed = outcomes
-            .iter()
-            .filter(|outcome| outcome.findings.is_empty() && outcome.error.is_none())
-            .count();
-        let all = counted(outcomes.len() as u64, "partition");
-        let bytes = show_bytes(bytes);
-        let seconds = took.as_secs_f64();
-        format!("{passed} of {all} passed; checked {bytes} in {seconds:.1} s")
-    };
+    let passed =
+        outcomes.iter().filter(|one| one.findings.is_empty() && one.error.is_none()).count();
+    let all = counted(outcomes.len() as u64, "partition");
+    let seconds = took.as_secs_f64();
+    let human =
+        format!("{passed} of {all} passed; checked {} in {seconds:.1} s", show_bytes(bytes));
 
-    let json = || {
-        let partitions: Value = outcomes.iter().map(Outcome::to_json).collect();
-        json!({ "partitions": partitions, "bytes": bytes, "took_ms": took.as_millis() as u64 })
-    };
-    let printed = printed.and_then(|()| output.print(human, json));
+    let partitions: Value = outcomes.iter().map(Outcome::to_json).collect();
+    let object =
+        json!({ "partitions": partitions, "bytes": bytes, "took_ms": took.as_millis() as u64 });
+    let printed = printed.and_then(|()| output.print(human, object));
     // A closed pipe (`| head -1`) must not hide a finding.
     verdict(&outcomes).map_err(Stop::from).and(printed)
 }
@@ -241,7 +232,7 @@ impl Outcome {
             lines.push(format!("    what to do: {}", findings::advice(partition, finding)));
         }
         let amount = format!("{}, {}", counted(self.records, "record"), show_bytes(self.bytes));
-        match (self.error.as_ref().map(|why| Encoding::Text.show(why.as_bytes())), self.replicas) {
+        match (self.error.as_ref().map(show_text), self.replicas) {
             (Some(why), None) => lines.push(format!("{partition}: not checked: {why}")),
             (Some(why), Some(_)) => {
                 lines.push(format!("{partition}: not checked to its end: {why}"))
@@ -311,10 +302,6 @@ fn verdict(outcomes: &[Outcome]) -> Result<(), Failure> {
         kind,
         message: found.into_iter().chain(incomplete).collect::<Vec<_>>().join("; "),
     })
-}
-
-fn counted(number: u64, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 #[cfg(test)]

@@ -6,21 +6,40 @@ use kontiki::admin::{
     BoundaryReason, Descriptor, Figures, Hot, KeyRange, NamespaceId, NodeInfo, PartitionId,
     PartitionSettings, ReplicaReport, Role, SplitLimit, key,
 };
-use kontiki::{Error, NodeId};
+use kontiki::{Error, ErrorKind, NodeId};
 use kontiki_client::Client;
 use kontiki_client::admin::{NodeStatus, PartitionStatus, Problem, Severity};
 use kontiki_client::rpc::health::{Health, Partition};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::{access, backup, doctor, findings};
+use crate::args::low::TransferLeaderArgs;
 use crate::encoding::Encoding;
 use crate::failure::Failure;
 use crate::log::say;
-use crate::output::{self, Output, Stop};
-use crate::values::{NodeName, mark_unverified, show_bytes, show_ms};
+use crate::output::{self, Output, Stop, or_dash};
+use crate::values::{mark_unverified, show_bytes, show_ms};
 
 /// The status of each node, or the error from requesting it.
 pub type Statuses = Vec<(NodeInfo, Result<NodeStatus, Error>)>;
+
+/// Joins the lists of all nodes, and calls `missing` for each node that has sent none. Fails if no
+/// node has answered, or if one has denied the call.
+pub fn gathered<N, T>(
+    answers: Vec<(N, Result<Vec<T>, Error>)>,
+    missing: impl Fn(N, Error),
+) -> Result<Vec<T>, Error> {
+    let has_answer = answers.iter().any(|(_, answer)| answer.is_ok());
+    let mut all = Vec::new();
+    for (node, answer) in answers {
+        match answer {
+            Ok(listed) => all.extend(listed),
+            Err(error) if !has_answer || error.kind() == ErrorKind::Denied => return Err(error),
+            Err(error) => missing(node, error),
+        }
+    }
+    Ok(all)
+}
 
 /// Summarizes a node's status in one word.
 fn state(status: &Result<NodeStatus, Error>) -> &'static str {
@@ -48,15 +67,7 @@ fn all_serve(statuses: &Statuses, partitions: &[Partition]) -> Result<(), Stop> 
         .collect();
     let leaderless = partitions.iter().find(|partition| partition.leader.is_none());
     bad.extend(leaderless.map(|partition| format!("{} has no leader", partition.descriptor.id)));
-    if bad.is_empty() {
-        return Ok(());
-    }
-    Err(Failure {
-        exit: crate::failure::Exit::Unavailable,
-        kind: "unavailable",
-        message: bad.join("; "),
-    }
-    .into())
+    if bad.is_empty() { Ok(()) } else { Err(Failure::unavailable(bad.join("; ")).into()) }
 }
 
 /// Fails with exit code 3 for a critical problem of a cluster that serves.
@@ -65,7 +76,7 @@ fn none_is_critical(problems: &[Problem]) -> Result<(), Stop> {
         return Ok(());
     };
     let message = format!("the cluster has the critical problem {}", problem.code.escape_debug());
-    Err(Failure { exit: crate::failure::Exit::Unavailable, kind: "unavailable", message }.into())
+    Err(Failure::unavailable(message).into())
 }
 
 /// Prints the status of each node, and the problems on standard error. Exits with code 3 if a node
@@ -94,12 +105,10 @@ pub async fn status(client: &Client, output: Output) -> Result<(), Stop> {
     });
 
     let header = ["NODE", "ADDRESS", "STATE", "LEADS", "LOG", "DATA", "UPTIME", "VERSION", "LEVEL"];
+    let nodes: Value = statuses.iter().map(status_json).collect();
     let printed = output.print(
-        || output::table(Some(&header), rows),
-        || {
-            let nodes: Value = statuses.iter().map(status_json).collect();
-            json!({ "nodes": nodes, "problems": doctor::to_json(&problems), "backups": backups })
-        },
+        output::table(&header, rows),
+        json!({ "nodes": nodes, "problems": doctor::to_json(&problems), "backups": backups }),
     );
 
     backup_line.iter().for_each(|line| backup::note(line));
@@ -180,8 +189,12 @@ impl<'a> View<'a> {
     /// Returns the leader of the highest term that any replica reports. An isolated node may still
     /// report an older leader.
     fn leader(&self) -> Option<NodeId> {
-        let newest = self.replicas.values().map(|p| p.term).max()?;
+        let newest = self.term()?;
         self.replicas.values().filter(|p| p.term == newest).find_map(|p| p.leader)
+    }
+
+    fn term(&self) -> Option<u64> {
+        self.replicas.values().map(|p| p.term).max()
     }
 
     /// Formats each replica's applied index and its lag behind the highest committed index:
@@ -226,20 +239,16 @@ impl<'a> View<'a> {
     }
 
     fn cells(&self, figures: Option<&Figures>, output: Output) -> Vec<String> {
-        let measured = |show: fn(&Figures) -> String| figures.map_or_else(|| "-".to_owned(), show);
+        let measured = |show: fn(&Figures) -> String| or_dash(figures.map(show));
         let mut cells = vec![
             self.descriptor.id.to_string(),
             show_range(self.descriptor, output.encoding),
             self.leader().map_or_else(|| "none".to_owned(), |node| node.to_string()),
-            self.replicas
-                .values()
-                .map(|p| p.term)
-                .max()
-                .map_or_else(String::new, |term| term.to_string()),
+            self.term().map_or_else(String::new, |term| term.to_string()),
             measured(|figures| {
                 mark_unverified(show_bytes(figures.size_bytes), figures.is_size_unverified)
             }),
-            stored_bytes(figures).map_or_else(|| "-".to_owned(), show_bytes),
+            or_dash(figures.and_then(|figures| figures.stored_bytes).map(show_bytes)),
             measured(|figures| format!("{} ms/s", figures.load_us.saturating_add(500) / 1000)),
             self.boundary.map_or("-", BoundaryReason::name).to_owned(),
             self.progress(),
@@ -256,30 +265,6 @@ impl<'a> View<'a> {
         newest: Option<&ReplicaReport>,
         encoding: Encoding,
     ) -> Value {
-        let mut object = descriptor_json(self.descriptor, encoding);
-        object.insert("leader".to_owned(), self.leader().map(|node| node.0).into());
-        object.insert("size_bytes".to_owned(), figures.map(|figures| figures.size_bytes).into());
-        object.insert(
-            "size_unverified".to_owned(),
-            figures.map(|figures| figures.is_size_unverified).into(),
-        );
-        object.insert("stored_bytes".to_owned(), stored_bytes(figures).into());
-        object.insert("boundary".to_owned(), self.boundary.map(BoundaryReason::name).into());
-        let of_newer_leader = figures.filter(|figures| figures.stored_bytes.is_some());
-        object
-            .insert("calls_us".to_owned(), of_newer_leader.map(|figures| figures.calls_us).into());
-        object
-            .insert("apply_us".to_owned(), of_newer_leader.map(|figures| figures.apply_us).into());
-        object.insert("load_us".to_owned(), figures.map(|figures| figures.load_us).into());
-        object.insert("hot".to_owned(), hot_key(figures).is_some().into());
-        if let Some(key) = hot_key(figures) {
-            encoding.add_field(&mut object, "hot_key", key);
-        }
-        object.insert("checked_ms".to_owned(), newest.and_then(|report| report.checked_ms).into());
-        object.insert(
-            "finding".to_owned(),
-            newest.and_then(|report| report.finding.as_ref()).map(findings::to_json).into(),
-        );
         let replicas = self.descriptor.replicas.iter().map(|replica| {
             let status =
                 self.replicas.get(&replica.node).map_or(Value::Null, |status| replica_json(status));
@@ -291,14 +276,26 @@ impl<'a> View<'a> {
                 "status": status,
             })
         });
-        object.insert("replicas".to_owned(), replicas.collect());
-        Value::Object(object)
+        let of_newer_leader = figures.filter(|figures| figures.stored_bytes.is_some());
+        let mut object = json!({
+            "leader": self.leader().map(|node| node.0),
+            "size_bytes": figures.map(|figures| figures.size_bytes),
+            "size_unverified": figures.map(|figures| figures.is_size_unverified),
+            "stored_bytes": figures.and_then(|figures| figures.stored_bytes),
+            "boundary": self.boundary.map(BoundaryReason::name),
+            "calls_us": of_newer_leader.map(|figures| figures.calls_us),
+            "apply_us": of_newer_leader.map(|figures| figures.apply_us),
+            "load_us": figures.map(|figures| figures.load_us),
+            "hot": hot_key(figures).is_some(),
+            "checked_ms": newest.and_then(|report| report.checked_ms),
+            "finding": newest.and_then(|report| report.finding.as_ref()).map(findings::to_json),
+            "replicas": replicas.collect::<Value>(),
+        });
+        if let Some(key) = hot_key(figures) {
+            encoding.add_field(&mut object, "hot_key", key);
+        }
+        with_descriptor(object, self.descriptor, encoding)
     }
-}
-
-/// Returns a partition's size in bytes, including old versions of its keys.
-fn stored_bytes(figures: Option<&Figures>) -> Option<u64> {
-    figures?.stored_bytes
 }
 
 /// Returns the key that causes most of a hot partition's load, if there is one. Splitting cannot
@@ -315,25 +312,19 @@ pub fn leader_of(descriptor: &Descriptor, statuses: &Statuses) -> Option<NodeId>
     View::new(descriptor, statuses).leader()
 }
 
-/// Returns the id, key range and epoch of a partition as JSON.
-pub fn descriptor_json(descriptor: &Descriptor, encoding: Encoding) -> Map<String, Value> {
-    let mut object = Map::new();
-    object.insert("partition".to_owned(), descriptor.id.0.into());
-    object.insert("system".to_owned(), (descriptor.id == PartitionId::SYSTEM).into());
+/// Adds the id, key range and epoch of a partition to a JSON object.
+pub fn with_descriptor(mut object: Value, descriptor: &Descriptor, encoding: Encoding) -> Value {
+    object["partition"] = descriptor.id.0.into();
+    object["system"] = (descriptor.id == PartitionId::SYSTEM).into();
+    object["epoch"] = json!({ "conf": descriptor.epoch.conf, "bounds": descriptor.epoch.bounds });
     if descriptor.id != PartitionId::SYSTEM {
-        encoding.add_field(&mut object, "start", user_bound(&descriptor.range.start));
-        encoding.add_field(&mut object, "end", user_bound(&descriptor.range.end));
-        for (name, bound) in [
-            ("start_namespace_id", &descriptor.range.start),
-            ("end_namespace_id", &descriptor.range.end),
-        ] {
-            object.extend(other_namespace(bound).map(|id| (name.to_owned(), id.0.into())));
+        for (name, bound) in [("start", &descriptor.range.start), ("end", &descriptor.range.end)] {
+            encoding.add_field(&mut object, name, user_bound(bound));
+            if let Some(id) = other_namespace(bound) {
+                object[format!("{name}_namespace_id")] = id.0.into();
+            }
         }
     }
-    object.insert(
-        "epoch".to_owned(),
-        json!({ "conf": descriptor.epoch.conf, "bounds": descriptor.epoch.bounds }),
-    );
     object
 }
 
@@ -420,20 +411,14 @@ pub async fn partitions(client: &Client, output: Output) -> Result<(), Stop> {
     ];
     header.extend(views.iter().any(|(figures, _)| hot_key(*figures).is_some()).then_some("REMARK"));
 
+    let rows = views.iter().map(|(figures, view)| view.cells(*figures, output));
+    let partitions: Value = views
+        .iter()
+        .map(|(figures, view)| view.json(*figures, view.newest(&reports), output.encoding))
+        .collect();
     output.print(
-        || {
-            output::table(
-                Some(&header),
-                views.iter().map(|(figures, view)| view.cells(*figures, output)),
-            )
-        },
-        || {
-            let partitions: Vec<_> = views
-                .iter()
-                .map(|(figures, view)| view.json(*figures, view.newest(&reports), output.encoding))
-                .collect();
-            json!({ "partitions": partitions, "nodes": capacities_json(&reports) })
-        },
+        output::table(&header, rows),
+        json!({ "partitions": partitions, "nodes": capacities_json(&reports) }),
     )?;
 
     let unknown = reasons.values().filter(|reason| ***reason == BoundaryReason::Unknown).count();
@@ -502,14 +487,13 @@ fn merge_advice(settings: PartitionSettings, unknown: usize) -> String {
 pub async fn transfer_leader(
     client: &Client,
     output: Output,
-    partition: PartitionId,
-    node: &NodeName,
+    TransferLeaderArgs { partition, node }: TransferLeaderArgs,
 ) -> Result<(), Stop> {
-    let node = super::node::id_of(&client.map(), node)?;
+    let node = super::node::id_of(&client.map(), &node)?;
     client.transfer_leader(partition, node).await?;
     output.confirm(
-        || format!("{node} leads {partition}"),
-        || json!({ "partition": partition.0, "leader": node.0 }),
+        format!("{node} leads {partition}"),
+        json!({ "partition": partition.0, "leader": node.0 }),
     )
 }
 

@@ -53,7 +53,7 @@ pub async fn run(client: Client, output: Output, listen: SocketAddr) -> Result<(
     let link = format!("{path}open/{}", random());
     let cookie = format!("kontiki-console={}", random());
     let url = format!("http://{}{link}", listener.local_addr().map_err(failed)?);
-    output.print(|| url.clone(), || json!({ "url": url }))?;
+    output.print(&url, json!({ "url": url }))?;
     say("kontiki: open this link in a browser; it works once. Ctrl-C ends the console");
     let gate = Gate {
         console: Console::new(client).with_keys(),

@@ -5,7 +5,7 @@ use kontiki::Client;
 use kontiki::admin::{Problem, Severity};
 use serde_json::{Value, json};
 
-use crate::encoding::Encoding;
+use crate::encoding::show_text;
 use crate::failure::Exit;
 use crate::output::{Output, Stop};
 
@@ -18,27 +18,14 @@ pub async fn run(client: &Client, output: Output) -> Result<(), Stop> {
         Some(_) => Some(Exit::Unavailable),
     };
     let verdict = exit.is_none().then(|| "no problems".to_owned());
-    let printed = output.print(
-        || {
-            verdict
-                .into_iter()
-                .chain(problems.iter().map(paragraph))
-                .collect::<Vec<_>>()
-                .join("\n\n")
-        },
-        || json!({ "problems": to_json(&problems) }),
-    );
+    let paragraphs: Vec<_> = verdict.into_iter().chain(problems.iter().map(paragraph)).collect();
+    let printed = output.print(paragraphs.join("\n\n"), json!({ "problems": to_json(&problems) }));
     // A closed pipe must not hide a problem.
     exit.map_or(printed, |exit| Err(Stop::Exited(exit as u8)))
 }
 
-fn text(text: &str) -> String {
-    Encoding::Text.show(text.as_bytes())
-}
-
 fn paragraph(problem: &Problem) -> String {
-    let [code, summary, remedy] =
-        [&problem.code, &problem.summary, &problem.remedy].map(|part| text(part));
+    let [code, summary, remedy] = [&problem.code, &problem.summary, &problem.remedy].map(show_text);
     format!(
         "{} {code}: {summary}\n  what to do: {remedy}\n  see {}",
         problem.severity.name(),
@@ -48,7 +35,7 @@ fn paragraph(problem: &Problem) -> String {
 
 /// Returns the line with which `status` reports a problem.
 pub fn line(problem: &Problem) -> String {
-    format!("kontiki: {}", text(&problem.to_string()))
+    format!("kontiki: {}", show_text(problem.to_string()))
 }
 
 /// Converts a list of problems to JSON.

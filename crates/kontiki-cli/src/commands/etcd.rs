@@ -269,25 +269,21 @@ pub async fn import(
     let repeated: String = notes.iter().map(|note| format!("{note}\n")).collect();
     let (user_count, role_count) = users.as_ref().map_or((0, 0), Users::counts);
     output.confirm(
-        || {
-            format!(
-                "imported into the namespace {name} up to revision {revision}, with {leases} \
-                 leases\n{repeated}{verdict}"
-            )
-        },
-        || {
-            json!({
-                "namespace": name,
-                "revision": revision,
-                "copied": copied,
-                "leases": leases,
-                "source_revision": source_revision,
-                "warning": warning,
-                "users": user_count,
-                "roles": role_count,
-                "passwords_to_set": unset,
-                "notes": notes,
-            })
-        },
+        format!(
+            "imported into the namespace {name} up to revision {revision}, with {leases} \
+             leases\n{repeated}{verdict}"
+        ),
+        json!({
+            "namespace": name,
+            "revision": revision,
+            "copied": copied,
+            "leases": leases,
+            "source_revision": source_revision,
+            "warning": warning,
+            "users": user_count,
+            "roles": role_count,
+            "passwords_to_set": unset,
+            "notes": notes,
+        }),
     )
 }

@@ -271,11 +271,8 @@ pub async fn run(client: &Client, output: Output, export: Export) -> Result<(), 
         return Ok(());
     }
 
-    let version = || version.map(|version| version.to_string());
-    output.confirm(
-        || summary.clone(),
-        || serde_json::json!({ "rows": sink.rows, "version": version() }),
-    )
+    let version = version.map(|version| version.to_string());
+    output.confirm(summary, serde_json::json!({ "rows": sink.rows, "version": version }))
 }
 
 #[cfg(test)]

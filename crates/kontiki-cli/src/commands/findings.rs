@@ -4,7 +4,7 @@
 use kontiki::admin::{Finding, PartitionId, Replica};
 use serde_json::{Value, json};
 
-use crate::encoding::Encoding;
+use crate::encoding::show_text;
 
 fn replaced_nodes(finding: &Finding) -> String {
     finding
@@ -28,8 +28,7 @@ pub fn describe(finding: &Finding) -> [String; 3] {
         1 => format!("the replica on {nodes} was stopped, to be replaced by a new copy"),
         _ => format!("the replicas on {nodes} were stopped, to be replaced by new copies"),
     };
-    let text = |text: &str| Encoding::Text.show(text.as_bytes());
-    [text(&finding.detail), format!("in the span {}", text(&finding.span)), outcome]
+    [show_text(&finding.detail), format!("in the span {}", show_text(&finding.span)), outcome]
 }
 
 /// Returns advice on what the operator should do about a finding.

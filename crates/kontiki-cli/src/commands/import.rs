@@ -217,14 +217,12 @@ pub async fn run(client: &Client, output: Output, opened: Opened) -> Result<(), 
     let rows = rows - kept;
     let seconds = started.elapsed().as_secs_f64();
     output.confirm(
-        || {
-            format!(
-                "imported {} in {seconds:.1} s ({:.0} rows/s)",
-                show_rows(rows),
-                rows as f64 / seconds.max(0.001)
-            )
-        },
-        || json!({ "rows": rows, "rows_before": start.rows, "kept": kept, "seconds": seconds }),
+        format!(
+            "imported {} in {seconds:.1} s ({:.0} rows/s)",
+            show_rows(rows),
+            rows as f64 / seconds.max(0.001)
+        ),
+        json!({ "rows": rows, "rows_before": start.rows, "kept": kept, "seconds": seconds }),
     )
 }
 

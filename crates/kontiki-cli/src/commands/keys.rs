@@ -6,13 +6,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use kontiki::error::{CallError, Reject};
-use kontiki::{AddRefusal, Error, Increment, OpResult, ReadLevel, Row, Ttl, limits};
-use kontiki_client::{Client, ScanOptions, WriteBatch};
-use serde_json::{Map, Value, json};
+use kontiki::{AddRefusal, Error, Increment, OpResult, ReadLevel, Ttl, limits};
+use kontiki_client::{Client, ScanOptions, Seen, WriteBatch, WriteReply};
+use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 use super::table_guard;
-use crate::args::{Condition, Expiry, KeySpan, OutputFormat, Scan, Source};
+use crate::args::low::ScanArgs;
+use crate::args::{Condition, Expiry, Guarded, KeySpan, OutputFormat, Source};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Listing, Output, Stop};
 use crate::values;
@@ -46,64 +47,42 @@ pub async fn get(
 pub async fn put(
     client: &Client,
     output: Output,
-    key: Bytes,
+    to: Guarded,
     value: Source,
     expiry: Expiry,
-    conditions: Vec<Condition>,
-    force: bool,
 ) -> Result<(), Stop> {
+    let key = to.key.clone();
     let value = read_value(value).await?;
-    let options: Vec<_> = conditions.iter().map(Condition::option).collect();
-    let batch = conditional(&key, conditions);
-    let (batch, ends) = match expiry {
-        Expiry::Never => (batch.put(key.clone(), value), String::new()),
-        Expiry::After(ttl) => (
-            batch.put_for(ttl, key.clone(), value),
-            format!(", for {}", values::show_duration(ttl)),
-        ),
-        Expiry::Kept => (batch.put_keeping_ttl(key.clone(), value), String::new()),
-    };
+    let seen = write(client, to, |batch| match expiry {
+        Expiry::Never => batch.put(key.clone(), value),
+        Expiry::After(ttl) => batch.put_for(ttl, key.clone(), value),
+        Expiry::Kept => batch.put_keeping_ttl(key.clone(), value),
+    })
+    .await?;
 
-    let batch = batch.and(table_guard::guard_key(client, &key, force).await?);
-    let seen = client.write_with(batch, None).await.map_err(|error| refused(error, &options))?;
     let version = seen.value.version;
-    output.confirm(
-        || format!("put `{}` at version {version}{ends}", output.key(&key)),
-        || {
-            let mut object = Map::new();
-            output.encoding.add_field(&mut object, "key", &key);
-            object.insert("version".to_owned(), output::version(version));
-            object.insert("token".to_owned(), values::show_token(&seen.token).into());
-            Value::Object(object)
-        },
-    )
+    let mut human = format!("put `{}` at version {version}", output.key(&key));
+    if let Expiry::After(ttl) = expiry {
+        human += &format!(", for {}", values::show_duration(ttl));
+    }
+    output.confirm(human, written_json(output, &key, &seen))
 }
 
 /// Adds to a counter, and prints its new value.
 pub async fn add(
     client: &Client,
     output: Output,
-    key: Bytes,
+    to: Guarded,
     increment: Increment,
-    conditions: Vec<Condition>,
-    force: bool,
 ) -> Result<(), Stop> {
-    let options: Vec<_> = conditions.iter().map(Condition::option).collect();
-    let batch = conditional(&key, conditions).add(key.clone(), increment);
-    let batch = batch.and(table_guard::guard_key(client, &key, force).await?);
-    let seen = client.write_with(batch, None).await.map_err(|error| refused(error, &options))?;
+    let key = to.key.clone();
+    let seen = write(client, to, |batch| batch.add(key.clone(), increment)).await?;
     let value = seen.value.results.first().and_then(OpResult::number);
     let value = value
         .ok_or_else(|| Failure::internal("the node answered an add with another kind of result"))?;
-    let row = Row { key, value: value.to_string().into(), version: seen.value.version };
-    output.confirm(
-        || value.to_string(),
-        || {
-            let mut object = output.row(&row, true);
-            object["token"] = values::show_token(&seen.token).into();
-            object
-        },
-    )
+    let value = value.to_string();
+    let object = output.with_field(written_json(output, &key, &seen), "value", value.as_bytes());
+    output.confirm(value, object)
 }
 
 /// Prints when a key expires. Fails with exit code 1 if the key does not exist.
@@ -116,11 +95,8 @@ pub async fn ttl(client: &Client, output: Output, key: Bytes) -> Result<(), Stop
             Ttl::Leased(lease) => (format!("lease {lease}"), None, Some(lease.to_string())),
             _ => ("none".to_owned(), None, None),
         };
-    let mut object = Map::new();
-    output.encoding.add_field(&mut object, "key", &key);
-    object.insert("left_ms".to_owned(), left_ms.into());
-    object.insert("lease".to_owned(), lease.into());
-    output.print(|| human, || Value::Object(object))
+    let object = json!({ "left_ms": left_ms, "lease": lease });
+    output.print(human, output.with_field(object, "key", &key))
 }
 
 /// Gives a key a new TTL. Fails with exit code 1 if the key does not exist.
@@ -129,13 +105,8 @@ pub async fn touch(client: &Client, output: Output, key: Bytes, ttl: Duration) -
         return Err(missing(output, &key).into());
     }
     output.confirm(
-        || format!("`{}` expires in {}", output.key(&key), values::show_duration(ttl)),
-        || {
-            let mut object = Map::new();
-            output.encoding.add_field(&mut object, "key", &key);
-            object.insert("left_ms".to_owned(), (ttl.as_millis() as u64).into());
-            Value::Object(object)
-        },
+        format!("`{}` expires in {}", output.key(&key), values::show_duration(ttl)),
+        output.with_field(json!({ "left_ms": ttl.as_millis() as u64 }), "key", &key),
     )
 }
 
@@ -172,13 +143,29 @@ pub async fn read_value(source: Source) -> Result<Bytes, Failure> {
     Ok(value.into())
 }
 
-fn conditional(key: &Bytes, conditions: Vec<Condition>) -> WriteBatch {
-    conditions.into_iter().fold(WriteBatch::new(), |batch, condition| match condition {
-        Condition::Absent => batch.if_absent(key.clone()),
-        Condition::Exists => batch.if_exists(key.clone()),
-        Condition::Version(version) => batch.if_version(key.clone(), version),
-        Condition::Value(value) => batch.if_value(key.clone(), value),
-    })
+/// Applies an operation, if the conditions hold and it harms no table.
+async fn write(
+    client: &Client,
+    Guarded { key, conditions, force }: Guarded,
+    operation: impl FnOnce(WriteBatch) -> WriteBatch,
+) -> Result<Seen<WriteReply>, Failure> {
+    let options: Vec<_> = conditions.iter().map(Condition::option).collect();
+    let batch =
+        conditions.into_iter().fold(WriteBatch::new(), |batch, condition| match condition {
+            Condition::Absent => batch.if_absent(key.clone()),
+            Condition::Exists => batch.if_exists(key.clone()),
+            Condition::Version(version) => batch.if_version(key.clone(), version),
+            Condition::Value(value) => batch.if_value(key.clone(), value),
+        });
+
+    let batch = operation(batch).and(table_guard::guard_key(client, &key, force).await?);
+    client.write_with(batch, None).await.map_err(|error| refused(error, &options))
+}
+
+fn written_json(output: Output, key: &[u8], seen: &Seen<WriteReply>) -> Value {
+    let version = output::version(seen.value.version);
+    let token = values::show_token(&seen.token);
+    output.with_field(json!({ "version": version, "token": token }), "key", key)
 }
 
 /// Converts a write error into a failure, naming a failed condition by its command-line option.
@@ -204,37 +191,19 @@ fn refused(error: Error, options: &[&str]) -> Failure {
 }
 
 /// Deletes a key. A missing key is not a failure.
-pub async fn delete(
-    client: &Client,
-    output: Output,
-    key: Bytes,
-    conditions: Vec<Condition>,
-    force: bool,
-) -> Result<(), Stop> {
-    let options: Vec<_> = conditions.iter().map(Condition::option).collect();
-    let batch = conditional(&key, conditions).delete(key.clone());
-    let batch = batch.and(table_guard::guard_key(client, &key, force).await?);
-    let seen = client.write_with(batch, None).await.map_err(|error| refused(error, &options))?;
+pub async fn delete(client: &Client, output: Output, to: Guarded) -> Result<(), Stop> {
+    let key = to.key.clone();
+    let seen = write(client, to, |batch| batch.delete(key.clone())).await?;
     let existed = matches!(seen.value.results.first(), Some(OpResult::Deleted { existed: true }));
-    let version = seen.value.version;
-    output.confirm(
-        || {
-            let key = output.key(&key);
-            if existed {
-                format!("deleted `{key}` at version {version}")
-            } else {
-                format!("`{key}` was not there")
-            }
-        },
-        || {
-            let mut object = Map::new();
-            output.encoding.add_field(&mut object, "key", &key);
-            object.insert("existed".to_owned(), existed.into());
-            object.insert("version".to_owned(), output::version(version));
-            object.insert("token".to_owned(), values::show_token(&seen.token).into());
-            Value::Object(object)
-        },
-    )
+
+    let human = if existed {
+        format!("deleted `{}` at version {}", output.key(&key), seen.value.version)
+    } else {
+        format!("`{}` was not there", output.key(&key))
+    };
+    let mut object = written_json(output, &key, &seen);
+    object["existed"] = existed.into();
+    output.confirm(human, object)
 }
 
 /// Removes a range.
@@ -246,28 +215,31 @@ pub async fn delete_range(
 ) -> Result<(), Stop> {
     table_guard::guard_range(client, &span, force).await?;
     let count = client.rpc().delete_pages(span.start, span.end).await?.value;
-    output.confirm(
-        || format!("deleted {count} {}", if count == 1 { "key" } else { "keys" }),
-        || json!({ "deleted": count }),
-    )
+    output
+        .confirm(format!("deleted {}", values::counted(count, "key")), json!({ "deleted": count }))
 }
 
 /// Prints rows as they arrive.
-pub async fn scan(client: &Client, output: Output, scan: Scan) -> Result<(), Stop> {
-    let mut options = ScanOptions::range(scan.span.start, scan.span.end).level(scan.level);
+pub async fn scan(
+    client: &Client,
+    output: Output,
+    span: KeySpan,
+    scan: ScanArgs,
+) -> Result<(), Stop> {
+    let mut options = ScanOptions::range(span.start, span.end).level(scan.level.level);
     if scan.reverse {
         options = options.reverse();
     }
     if scan.keys_only {
         options = options.keys_only();
     }
-    if let Some(limit) = scan.limit {
-        options = options.limit(limit).not_resumable();
+    if scan.limit > 0 {
+        options = options.limit(scan.limit).not_resumable();
     }
 
     if scan.count {
         let count = client.count(options).await?;
-        return output.print(|| count.to_string(), || json!({ "count": count }));
+        return output.print(count.to_string(), json!({ "count": count }));
     }
 
     let header: &[&str] =

@@ -1,23 +1,22 @@
 //! `lease`: lists, shows and revokes leases.
 
 use kontiki::{Client, LeaseId, LeaseStatus};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::args::coordination::LeaseCommand;
 use crate::failure::Failure;
 use crate::output::{self, Output, Stop};
+use crate::values::counted;
 
 /// Runs a `lease` subcommand.
 pub async fn run(client: &Client, output: Output, command: LeaseCommand) -> Result<(), Stop> {
     match command {
         LeaseCommand::List => {
             let leases = client.leases().await?;
-            output.print(
-                || if leases.is_empty() { "there is no lease".to_owned() } else { table(output, &leases) },
-                || json!({
-                    "leases": leases.iter().map(|lease| object(output, lease)).collect::<Value>()
-                }),
-            )
+            let objects: Value = leases.iter().map(|lease| object(output, lease)).collect();
+            let human =
+                if leases.is_empty() { "there is no lease" } else { &table(output, &leases) };
+            output.print(human, json!({ "leases": objects }))
         }
         LeaseCommand::Show { id } => show(output, &status(client, id).await?),
         LeaseCommand::End { id } => {
@@ -25,12 +24,11 @@ pub async fn run(client: &Client, output: Output, command: LeaseCommand) -> Resu
             if !client.end_lease(id, lease.at.clone()).await? {
                 return Err(missing(id).into());
             }
-            let count = lease.key_count;
             let at = output.key(&lease.at);
-            let keys = if count == 1 { "key" } else { "keys" };
+            let keys = counted(lease.key_count, "key");
             output.confirm(
-                || format!("revoked the lease {id} at `{at}`, with {count} {keys}"),
-                || object(output, &lease),
+                format!("revoked the lease {id} at `{at}`, with {keys}"),
+                object(output, &lease),
             )
         }
     }
@@ -47,24 +45,16 @@ async fn status(client: &Client, id: LeaseId) -> Result<LeaseStatus, Failure> {
 }
 
 fn show(output: Output, lease: &LeaseStatus) -> Result<(), Stop> {
-    let human = || {
-        let mut lines = vec![table(output, std::slice::from_ref(lease))];
-        lines.extend(lease.keys.first().map(|_| "\nKEY".to_owned()));
-        lines.extend(lease.keys.iter().map(|key| output.key(key)));
-        let more = lease.key_count.saturating_sub(lease.keys.len() as u64);
-        lines.extend((more > 0).then(|| format!("and {more} more")));
-        lines.join("\n")
-    };
-    let key = |key: &bytes::Bytes| {
-        let mut fields = Map::new();
-        output.encoding.add_field(&mut fields, "key", key);
-        Value::Object(fields)
-    };
-    output.print(human, || {
-        let mut object = object(output, lease);
-        object["keys"] = lease.keys.iter().map(key).collect();
-        object
-    })
+    let mut lines = vec![table(output, std::slice::from_ref(lease))];
+    lines.extend(lease.keys.first().map(|_| "\nKEY".to_owned()));
+    lines.extend(lease.keys.iter().map(|key| output.key(key)));
+    let more = lease.key_count.saturating_sub(lease.keys.len() as u64);
+    lines.extend((more > 0).then(|| format!("and {more} more")));
+
+    let mut object = object(output, lease);
+    object["keys"] =
+        lease.keys.iter().map(|key| output.with_field(json!({}), "key", key)).collect();
+    output.print(lines.join("\n"), object)
 }
 
 fn table(output: Output, leases: &[LeaseStatus]) -> String {
@@ -78,18 +68,15 @@ fn table(output: Output, leases: &[LeaseStatus]) -> String {
             lease.key_count.to_string(),
         ]
     };
-    output::table(Some(&["LEASE", "AT", "TTL", "LEFT", "KEYS"]), leases.iter().map(row))
+    output::table(&["LEASE", "AT", "TTL", "LEFT", "KEYS"], leases.iter().map(row))
 }
 
 fn object(output: Output, lease: &LeaseStatus) -> Value {
-    let mut object = json!({
+    let object = json!({
         "id": lease.id.to_string(),
         "ttl_ms": lease.ttl_ms,
         "left_ms": lease.left_ms,
         "key_count": lease.key_count,
     });
-    if let Some(fields) = object.as_object_mut() {
-        output.encoding.add_field(fields, "at", &lease.at);
-    }
-    object
+    output.with_field(object, "at", &lease.at)
 }

@@ -39,7 +39,7 @@ pub use self::relay::dial;
 use self::supervisor::Supervisor;
 use super::cluster;
 use crate::args::local::{ClusterArgs, LocalArgs, LocalCommand, RunArgs};
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 use crate::log::say;
 use crate::output::{Output, Stop};
 use crate::signals::Signals;
@@ -58,7 +58,7 @@ pub async fn run(args: LocalArgs, timeout: Duration, output: Output) -> Result<(
         LocalCommand::Supervise => supervise(&Layout::open(&dir)?).await,
         LocalCommand::Down => {
             let done = stop(&Layout::open(&dir)?).await?;
-            output.confirm(|| done.clone(), || json!({ "message": done }))
+            output.confirm(&done, json!({ "message": done }))
         }
         LocalCommand::Wipe => wipe(&dir, output).await,
         LocalCommand::Status => status(&Layout::open(&dir)?, timeout, output).await,
@@ -164,7 +164,7 @@ async fn stop(layout: &Layout) -> Result<String, Failure> {
 }
 
 async fn wipe(dir: &Path, output: Output) -> Result<(), Stop> {
-    let confirm = |done: String| output.confirm(|| done.clone(), || json!({ "message": done }));
+    let confirm = |done: String| output.confirm(&done, json!({ "message": done }));
     if !dir.exists() {
         return confirm(format!("there is nothing in {}", dir.display()));
     }
@@ -201,7 +201,7 @@ async fn change(dir: &Path, request: Request, output: Output) -> Result<(), Stop
     let hint = undo
         .map(|verb| format!("; to undo that: {} {verb}", launch::typed_command(&layout)))
         .unwrap_or_default();
-    output.confirm(|| format!("{done}{hint}"), || json!({ "message": done, "nodes": state.nodes }))
+    output.confirm(format!("{done}{hint}"), json!({ "message": done, "nodes": state.nodes }))
 }
 
 async fn retire(layout: &Layout, node: u8, timeout: Duration, output: Output) -> Result<(), Stop> {
@@ -238,14 +238,12 @@ async fn status(layout: &Layout, timeout: Duration, output: Output) -> Result<()
         layout.all().into_iter().map(stopped).collect()
     };
     output.print(
-        || nodes.iter().map(describe).collect::<Vec<_>>().join("\n"),
-        || json!({ "nodes": nodes }),
+        nodes.iter().map(describe).collect::<Vec<_>>().join("\n"),
+        json!({ "nodes": nodes }),
     )?;
 
-    let unavailable =
-        |message| Err(Failure { exit: Exit::Unavailable, kind: "unavailable", message }.into());
     if nodes.iter().all(|one| one.pid.is_none()) {
-        return unavailable("no node runs".to_owned());
+        return Err(Failure::unavailable("no node runs").into());
     }
     let client = connect(layout, timeout).await?;
     cluster::status(&client, output).await?;
@@ -255,7 +253,7 @@ async fn status(layout: &Layout, timeout: Duration, output: Output) -> Result<()
         .iter()
         .find(|one| !one.takes_part() && !members::has_left(&client.map(), layout, one.node))
     {
-        Some(one) => unavailable(describe(one)),
+        Some(one) => Err(Failure::unavailable(describe(one)).into()),
         None => Ok(()),
     }
 }

@@ -14,7 +14,7 @@ use kontiki_client::{ClientOptions, Dial};
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 use crate::output::{Output, Stop};
 use crate::settings::{Credentials, LocalServer};
 
@@ -85,8 +85,8 @@ pub async fn run(
     let message = match answer {
         Ok(true) => {
             return output.print(
-                || format!("the node at {address} is ready"),
-                || json!({ "address": address, "state": "ready" }),
+                format!("the node at {address} is ready"),
+                json!({ "address": address, "state": "ready" }),
             );
         }
         Ok(false) => format!("the node at {address} is not ready; its /readyz says why"),
@@ -95,7 +95,7 @@ pub async fn run(
              ({error})"
         ),
     };
-    Err(Failure { exit: Exit::Unavailable, kind: "unavailable", message }.into())
+    Err(Failure::unavailable(message).into())
 }
 
 async fn is_ready(

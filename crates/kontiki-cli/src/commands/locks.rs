@@ -1,16 +1,15 @@
 //! `locks`: lists the locks and elections, or the holder and the waiters of one.
 
-use std::time::SystemTime;
-
 use futures::StreamExt as _;
 use kontiki::Client;
 use kontiki_recipes::inspect::{LockEntry, LockSummary, lock_entries, locks};
 use serde_json::{Value, json};
 
+use super::access::now_ms;
 use crate::args::recipes::LocksArgs;
 use crate::failure::Failure;
 use crate::output::{self, Listing, Output, Stop};
-use crate::values::{show_ms, time_of};
+use crate::values::show_ms;
 
 /// Each page lists all leases again.
 const PAGE_LOCKS: usize = 1000;
@@ -20,12 +19,8 @@ pub async fn run(client: &Client, output: Output, asked: LocksArgs) -> Result<()
     match asked.name {
         Some(name) => show(client, output, &output.encoding.decode_key("name", &name)?).await,
         None => {
-            list(
-                client,
-                output,
-                &output.encoding.decode_key("prefix", &asked.prefix.unwrap_or_default())?,
-            )
-            .await
+            let prefix = output.encoding.decode_key("prefix", &asked.prefix.unwrap_or_default())?;
+            list(client, output, &prefix).await
         }
     }
 }
@@ -43,9 +38,11 @@ async fn list(client: &Client, output: Output, prefix: &[u8]) -> Result<(), Stop
                     .collect()
             };
             listing.push(cells, || {
-                let mut object = entry_json(output, holder, json!({ "waiters": waiters }));
-                output.add_field(&mut object, "name", name);
-                object
+                output.with_field(
+                    entry_json(output, holder, json!({ "waiters": waiters })),
+                    "name",
+                    name,
+                )
             })?;
         }
 
@@ -77,8 +74,7 @@ async fn show(client: &Client, output: Output, name: &[u8]) -> Result<(), Stop> 
 }
 
 fn age_ms(entry: &LockEntry) -> u64 {
-    SystemTime::now().duration_since(time_of(entry.version.ms())).unwrap_or_default().as_millis()
-        as u64
+    now_ms().saturating_sub(entry.version.ms())
 }
 
 fn entry_cells(output: Output, entry: &LockEntry) -> [String; 3] {
@@ -87,8 +83,7 @@ fn entry_cells(output: Output, entry: &LockEntry) -> [String; 3] {
 }
 
 fn entry_json(output: Output, entry: &LockEntry, mut object: Value) -> Value {
-    output.add_field(&mut object, "label", &entry.label);
     object["age_ms"] = age_ms(entry).into();
     object["token"] = output::version(entry.version);
-    object
+    output.with_field(object, "label", &entry.label)
 }

@@ -23,11 +23,11 @@ pub async fn run(
         NamespaceChange::Pin { name } => pin(client, name).await?,
         _ => client.change_namespace(change.clone()).await?,
     };
-    let unconfirmed = unconfirmed(&changed);
+    let unconfirmed = unconfirmed(&changed.unconfirmed);
     if matches!(change, NamespaceChange::Create { .. } | NamespaceChange::Pin { .. }) {
         warn_of_wide_grants(client).await;
     }
-    let human = || match &change {
+    let human = match &change {
         NamespaceChange::Delete { name, now: false } => {
             format!(
                 "done: {change}; its keys are removed in 24 hours, unless you run: kontiki \
@@ -36,13 +36,14 @@ pub async fn run(
         }
         _ => format!("done: {change}"),
     };
-    output.confirm(human, || {
+    output.confirm(
+        human,
         json!({
             "change": change.to_string(),
             "rules_version": changed.version,
             "unconfirmed": unconfirmed,
-        })
-    })
+        }),
+    )
 }
 
 /// Warns about users whose store-wide grants cover a new namespace. If this check fails, the
@@ -92,12 +93,11 @@ fn list(all: &NamespaceList, output: Output) -> Result<(), Stop> {
     header.extend(
         all.namespaces.iter().any(|one| remark(one, all.now_ms).is_some()).then_some("REMARK"),
     );
+    let rows = with_usage().map(|(one, usage)| cells(one, usage, all.now_ms));
+    let objects: Value = with_usage().map(|(one, usage)| described(one, usage)).collect();
     output.print(
-        || output::table(Some(&header), with_usage().map(|(one, usage)| cells(one, usage, all.now_ms))),
-        || json!({
-            "rules_version": all.version,
-            "namespaces": with_usage().map(|(one, usage)| described(one, usage)).collect::<Value>(),
-        }),
+        output::table(&header, rows),
+        json!({ "rules_version": all.version, "namespaces": objects }),
     )
 }
 

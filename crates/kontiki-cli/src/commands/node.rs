@@ -11,7 +11,8 @@ use kontiki_client::Client;
 use serde_json::json;
 use tokio::time::sleep;
 
-pub use self::can_stop::can_stop;
+use self::can_stop::can_stop;
+use crate::args::node::NodeCommand;
 use crate::failure::Failure;
 use crate::log::say;
 use crate::output::{self, Output, Stop};
@@ -21,6 +22,16 @@ use crate::values::NodeName;
 const POLL_EVERY: Duration = Duration::from_millis(200);
 /// The timeout of a call that only adds a note to a result.
 const NOTE_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub async fn run(client: &Client, output: Output, command: NodeCommand) -> Result<(), Stop> {
+    match command {
+        NodeCommand::List => list(client, output).await,
+        NodeCommand::CanStop { nodes, wait } => can_stop(client, output, &nodes, wait).await,
+        NodeCommand::Decommission { node, wait } => decommission(client, output, &node, wait).await,
+        NodeCommand::Remove { node, force } => remove(client, output, &node, force).await,
+        NodeCommand::Readmit { node } => readmit(client, output, &node).await,
+    }
+}
 
 /// Returns the id of a node that the user has named. An address refers to the current member at
 /// that address or, if there is none, to the newest former member with that address.
@@ -70,7 +81,7 @@ fn refuse_replaced(map: &PartitionMap, node: NodeId) -> Result<(), Failure> {
 
 /// Lists the nodes in the partition map. This works even if only the connected node responds. Also
 /// mentions the readmitted addresses at which no node has joined yet.
-pub async fn list(client: &Client, output: Output) -> Result<(), Stop> {
+async fn list(client: &Client, output: Output) -> Result<(), Stop> {
     let map = client.refresh_map().await?;
     let store = |node: &NodeInfo| node.store.map(|store| store.to_string());
     let rows = map.nodes.iter().map(|node| {
@@ -84,22 +95,20 @@ pub async fn list(client: &Client, output: Output) -> Result<(), Stop> {
         ]
     });
 
+    let nodes = map.nodes.iter().map(|node| {
+        json!({
+            "node": node.id.0,
+            "address": node.addr,
+            "state": node.state.to_string(),
+            "zone": node.zone,
+            "replicas": holds(&map, node.id),
+            "store": store(node),
+            "starts": node.incarnation.starts,
+        })
+    });
     output.print(
-        || output::table(Some(&["NODE", "ADDRESS", "STATE", "ZONE", "REPLICAS", "STORE"]), rows),
-        || {
-            let nodes = map.nodes.iter().map(|node| {
-                json!({
-                    "node": node.id.0,
-                    "address": node.addr,
-                    "state": node.state.to_string(),
-                    "zone": node.zone,
-                    "replicas": holds(&map, node.id),
-                    "store": store(node),
-                    "starts": node.incarnation.starts,
-                })
-            });
-            json!({ "nodes": nodes.collect::<Vec<_>>() })
-        },
+        output::table(&["NODE", "ADDRESS", "STATE", "ZONE", "REPLICAS", "STORE"], rows),
+        json!({ "nodes": nodes.collect::<Vec<_>>() }),
     )?;
 
     if map.nodes.iter().any(|node| !node.state.is_member()) {
@@ -113,7 +122,7 @@ pub async fn list(client: &Client, output: Output) -> Result<(), Stop> {
 }
 
 /// Starts moving all replicas off a node. With `wait`, returns only when the node holds none.
-pub async fn decommission(
+async fn decommission(
     client: &Client,
     output: Output,
     node: &NodeName,
@@ -147,51 +156,36 @@ pub async fn decommission(
     refuse_replaced(&map, node)?;
     let gone = is_gone(&map);
     let left = holds(&map, node);
-    output.confirm(
-        || {
-            if gone {
-                return format!("{node} holds nothing any more: its process can be stopped");
-            }
-            format!(
-                "{node} is being emptied, {left} replicas are left; `kontiki node list` shows when \
-                 it is gone"
-            )
-        },
-        || {
-            json!({
-                "node": node.0,
-                "state": if gone { "gone" } else { "leaving" },
-                "replicas": left,
-            })
-        },
-    )
+    let human = if gone {
+        format!("{node} holds nothing any more: its process can be stopped")
+    } else {
+        format!(
+            "{node} is being emptied, {left} replicas are left; `kontiki node list` shows when it \
+             is gone"
+        )
+    };
+    let state = if gone { "gone" } else { "leaving" };
+    output.confirm(human, json!({ "node": node.0, "state": state, "replicas": left }))
 }
 
 /// Removes a node from the cluster permanently. A node that was replaced by a new member at its
 /// address is accepted with a warning, because removal revokes the old node's credentials.
-pub async fn remove(
-    client: &Client,
-    output: Output,
-    node: &NodeName,
-    force: bool,
-) -> Result<(), Stop> {
+async fn remove(client: &Client, output: Output, node: &NodeName, force: bool) -> Result<(), Stop> {
     let node = id_of(&client.map(), node)?;
     client.remove_node(node, force).await?;
     if let Some(found) = replacement(&client.map(), node) {
         say(&format!("kontiki: warning: {found}, which remains a member"));
     }
     output.confirm(
-        || {
-            format!(
-                "{node} is removed; its replicas are rebuilt on other nodes, once there are enough"
-            )
-        },
-        || json!({ "node": node.0, "state": "lost" }),
+        format!(
+            "{node} is removed; its replicas are rebuilt on other nodes, once there are enough"
+        ),
+        json!({ "node": node.0, "state": "lost" }),
     )
 }
 
 /// Lets a former member return as a new node.
-pub async fn readmit(client: &Client, output: Output, node: &NodeName) -> Result<(), Stop> {
+async fn readmit(client: &Client, output: Output, node: &NodeName) -> Result<(), Stop> {
     let map = client.refresh_map().await?;
     let named = id_of(&map, node)?;
     let unknown =
@@ -200,8 +194,8 @@ pub async fn readmit(client: &Client, output: Output, node: &NodeName) -> Result
     client.readmit(address).await?;
     if let Some(member) = map.node_at(address).filter(|there| there.state == NodeState::Active) {
         return output.confirm(
-            || format!("the server at {address} has returned already, as {}", member.id),
-            || json!({ "address": address, "node": member.id.0, "state": "active" }),
+            format!("the server at {address} has returned already, as {}", member.id),
+            json!({ "address": address, "node": member.id.0, "state": "active" }),
         );
     }
     if client
@@ -216,12 +210,10 @@ pub async fn readmit(client: &Client, output: Output, node: &NodeName) -> Result
         ));
     }
     output.confirm(
-        || {
-            format!(
-                "{address} is readmitted: the server there sets its old data aside and joins as a \
-                 new node, once it runs"
-            )
-        },
-        || json!({ "address": address, "node": named.0, "state": "readmitted" }),
+        format!(
+            "{address} is readmitted: the server there sets its old data aside and joins as a \
+             new node, once it runs"
+        ),
+        json!({ "address": address, "node": named.0, "state": "readmitted" }),
     )
 }

@@ -8,12 +8,11 @@ use bytes::Bytes;
 use kontiki::admin::{Descriptor, PartitionSettings, Reshaped, SettingsChange, SplitLimit};
 use kontiki::{Error, ErrorKind};
 use kontiki_client::Client;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::cluster::{self, Statuses, descriptor_json, leader_of, show_key, show_range};
+use super::cluster::{self, Statuses, leader_of, show_key, show_range, with_descriptor};
 use crate::args::partition::PartitionTask;
-use crate::encoding::Encoding;
 use crate::failure::Failure;
 use crate::output::{self, Output, Stop};
 use crate::values::show_bytes;
@@ -58,40 +57,29 @@ async fn split(client: &Client, output: Output, keys: Vec<Bytes>) -> Result<(), 
     let touched: BTreeMap<&Bytes, &Descriptor> =
         touched.map(|descriptor| (&descriptor.range.start, descriptor)).collect();
     let statuses = await_leaders(client, touched.values().copied()).await;
-    let human = || {
-        let old = done.iter().filter(|(_, reshaped)| !reshaped.changed).map(|(key, _)| {
-            let right = touched.values().find(|descriptor| {
-                descriptor.range.start == kontiki::admin::key::internal(client.namespace_id(), key)
-            });
-            let right = right
-                .map_or_else(|| "a partition".to_owned(), |descriptor| descriptor.id.to_string());
-            format!("{right} begins at {} already; nothing to do", show_key(key, encoding))
-        });
+    let old = done.iter().filter(|(_, reshaped)| !reshaped.changed).map(|(key, _)| {
+        let right = touched.get(&kontiki::admin::key::internal(client.namespace_id(), key));
+        let right = right.map_or_else(|| "a partition".to_owned(), |right| right.id.to_string());
+        format!("{right} begins at {} already; nothing to do", show_key(key, encoding))
+    });
 
-        let rows = touched.values().map(|descriptor| {
-            let leader = leader_of(descriptor, &statuses)
-                .map_or_else(|| "-".to_owned(), |node| node.to_string());
-            vec![descriptor.id.to_string(), show_range(descriptor, encoding), leader]
-        });
+    let rows = touched.values().map(|descriptor| {
+        let leader = output::or_dash(leader_of(descriptor, &statuses));
+        vec![descriptor.id.to_string(), show_range(descriptor, encoding), leader]
+    });
+    let is_changed = done.iter().any(|(_, reshaped)| reshaped.changed);
+    let table = is_changed.then(|| output::table(&["PARTITION", "KEYS", "LEADER"], rows));
 
-        let is_changed = done.iter().any(|(_, reshaped)| reshaped.changed);
-        let table = is_changed.then(|| output::table(Some(&["PARTITION", "KEYS", "LEADER"]), rows));
-        old.chain(table).collect::<Vec<_>>().join("\n")
-    };
-
-    output.confirm(human, || {
-        let split_keys: Vec<_> =
-            done.iter().map(|(key, reshaped)| boundary_json(key, reshaped, encoding)).collect();
-        let partitions = touched.values().map(|descriptor| {
-            let mut object = descriptor_json(descriptor, encoding);
-            object.insert(
-                "leader".to_owned(),
-                leader_of(descriptor, &statuses).map(|node| node.0).into(),
-            );
-            object
-        });
-        json!({ "cuts": split_keys, "partitions": partitions.collect::<Vec<_>>() })
-    })
+    let split_keys: Value =
+        done.iter().map(|(key, reshaped)| boundary_json(key, reshaped, output)).collect();
+    let partitions = touched.values().map(|descriptor| {
+        let leader = leader_of(descriptor, &statuses).map(|node| node.0);
+        with_descriptor(json!({ "leader": leader }), descriptor, encoding)
+    });
+    output.confirm(
+        old.chain(table).collect::<Vec<_>>().join("\n"),
+        json!({ "cuts": split_keys, "partitions": partitions.collect::<Value>() }),
+    )
 }
 
 /// Returns the nodes' statuses once the new partitions have leaders, or after `LEADERS_TIMEOUT`.
@@ -118,24 +106,18 @@ async fn merge(client: &Client, output: Output, key: Bytes) -> Result<(), Stop> 
     let again =
         "run the same command again, with a longer --timeout if replicas have to move first";
     let reshaped = client.merge_at(key.clone()).await.map_err(|error| unfinished(error, again))?;
-    output.confirm(
-        || match (reshaped.partitions.first(), reshaped.gone) {
-            (Some(left), Some(gone)) => {
-                format!("{} holds {} now; {gone} is gone", left.id, show_range(left, encoding))
-            }
-            _ => format!("no partition begins at {}; nothing to do", show_key(&key, encoding)),
-        },
-        || {
-            let mut object = boundary_json(&key, &reshaped, encoding);
-            object.insert("gone".to_owned(), reshaped.gone.map(|gone| gone.0).into());
-            let partitions = reshaped
-                .partitions
-                .iter()
-                .map(|descriptor| Value::Object(descriptor_json(descriptor, encoding)));
-            object.insert("partitions".to_owned(), partitions.collect());
-            Value::Object(object)
-        },
-    )
+    let human = match (reshaped.partitions.first(), reshaped.gone) {
+        (Some(left), Some(gone)) => {
+            format!("{} holds {} now; {gone} is gone", left.id, show_range(left, encoding))
+        }
+        _ => format!("no partition begins at {}; nothing to do", show_key(&key, encoding)),
+    };
+
+    let mut object = boundary_json(&key, &reshaped, output);
+    object["gone"] = reshaped.gone.map(|gone| gone.0).into();
+    object["partitions"] =
+        reshaped.partitions.iter().map(|one| with_descriptor(json!({}), one, encoding)).collect();
+    output.confirm(human, object)
 }
 
 /// Appends the retry advice `again` to errors that may be transient. Retrying is safe, because
@@ -147,20 +129,17 @@ fn unfinished(error: Error, again: &str) -> Failure {
     if is_unfinished { Failure::from(error).with_advice(again) } else { error.into() }
 }
 
-fn boundary_json(key: &[u8], reshaped: &Reshaped, encoding: Encoding) -> Map<String, Value> {
-    let mut object = Map::new();
-    encoding.add_field(&mut object, "at", key);
-    object.insert("changed".to_owned(), reshaped.changed.into());
-    object
+fn boundary_json(key: &[u8], reshaped: &Reshaped, output: Output) -> Value {
+    output.with_field(json!({ "changed": reshaped.changed }), "at", key)
 }
 
 async fn settings(client: &Client, output: Output, change: SettingsChange) -> Result<(), Stop> {
     if change == SettingsChange::default() {
         let settings = client.partition_settings().await?;
-        return output.print(|| settings_table(settings), || settings_json(settings));
+        return output.print(settings_table(settings), settings_json(settings));
     }
     let settings = client.change_partition_settings(change).await?;
-    output.confirm(|| settings_table(settings), || settings_json(settings))
+    output.confirm(settings_table(settings), settings_json(settings))
 }
 
 fn show_limit(limit: SplitLimit, figure: impl Fn(u64) -> String) -> String {
@@ -171,20 +150,13 @@ fn show_limit(limit: SplitLimit, figure: impl Fn(u64) -> String) -> String {
     }
 }
 
-fn show_switch(is_on: bool) -> &'static str {
-    if is_on { "on" } else { "off" }
-}
-
 fn settings_table(settings: PartitionSettings) -> String {
     let rows = [
         ("split-size", show_limit(settings.split_size, show_bytes)),
         ("split-load", show_limit(settings.split_load, |ms| format!("{ms} ms/s"))),
-        ("merge", show_switch(settings.merge).to_owned()),
+        ("merge", if settings.merge { "on" } else { "off" }.to_owned()),
     ];
-    output::table(
-        Some(&["SETTING", "VALUE"]),
-        rows.map(|(name, value)| vec![name.to_owned(), value]),
-    )
+    output::table(&["SETTING", "VALUE"], rows.map(|(name, value)| vec![name.to_owned(), value]))
 }
 
 fn settings_json(settings: PartitionSettings) -> Value {

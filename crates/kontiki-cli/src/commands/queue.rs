@@ -14,11 +14,11 @@ use super::keys::read_value;
 use super::names::Names;
 use crate::args::recipes::{PushArgs, QueueCommand, QueueName, State};
 use crate::args::{OutputFormat, Source};
-use crate::encoding::Encoding;
+use crate::encoding::show_text;
 use crate::failure::Failure;
 use crate::log::say;
-use crate::output::{self, Listing, Output, Stop};
-use crate::values::{show_ms, timestamp};
+use crate::output::{self, Listing, Output, Stop, or_dash};
+use crate::values::{counted, show_ms, timestamp};
 
 const PAGE_JOBS: u64 = 256;
 const SHOWN_DEAD_LETTERS: u64 = 10;
@@ -72,12 +72,8 @@ pub async fn run(client: &Client, output: Output, command: QueueCommand) -> Resu
     let existing = async |typed: QueueName| Named::existing(client, output, &typed).await;
     match command {
         QueueCommand::List { prefix } => {
-            list(
-                client,
-                output,
-                &output.encoding.decode_key("prefix", &prefix.unwrap_or_default())?,
-            )
-            .await
+            let prefix = output.encoding.decode_key("prefix", &prefix.unwrap_or_default())?;
+            list(client, output, &prefix).await
         }
         QueueCommand::Show(queue) => existing(queue).await?.show().await,
         QueueCommand::Jobs { queue, state, limit } => {
@@ -164,15 +160,14 @@ impl Named {
         Ok(Self::new(client, output, name))
     }
 
-    fn with_name(&self, mut object: Value) -> Value {
-        self.output.add_field(&mut object, "queue", &self.name);
-        object
+    fn with_name(&self, object: Value) -> Value {
+        self.output.with_field(object, "queue", &self.name)
     }
 
     fn confirm(&self, done: &str, object: Value) -> Result<(), Stop> {
         self.output.confirm(
-            || format!("{done} the queue `{}`", self.output.key(&self.name)),
-            || self.with_name(object),
+            format!("{done} the queue `{}`", self.output.key(&self.name)),
+            self.with_name(object),
         )
     }
 
@@ -183,9 +178,7 @@ impl Named {
             [stats.due, stats.delayed, stats.running, stats.dead]
                 .map(|count| output::at_least(count, stats.is_partial)),
         );
-        cells.push(
-            stats.oldest_due.map_or_else(|| "-".to_owned(), |age| show_ms(age.as_millis() as u64)),
-        );
+        cells.push(or_dash(stats.oldest_due.map(|age| show_ms(age.as_millis() as u64))));
         cells
     }
 
@@ -208,27 +201,18 @@ impl Named {
             self.queue.schedules(),
             self.queue.jobs(JobState::Dead, None, SHOWN_DEAD_LETTERS)
         )?;
-        let human = || {
-            let mut text = output::table(Some(&QUEUE_HEADER), [self.stats_cells(&stats)]);
-            if !schedules.is_empty() {
-                let cells = schedules.iter().map(schedule_cells);
-                text += &format!("\n\n{}", output::table(Some(&SCHEDULE_HEADER), cells));
-            }
-            if !dead.is_empty() {
-                text += &format!(
-                    "\n\n{}",
-                    output::table(Some(&JOB_HEADER), dead.iter().map(|job| job_cells(output, job)))
-                );
-            }
-            text
-        };
+        let mut tables = vec![output::table(&QUEUE_HEADER, [self.stats_cells(&stats)])];
+        if !schedules.is_empty() {
+            tables.push(output::table(&SCHEDULE_HEADER, schedules.iter().map(schedule_cells)));
+        }
+        if !dead.is_empty() {
+            tables.push(output::table(&JOB_HEADER, dead.iter().map(|job| job_cells(output, job))));
+        }
 
-        output.print(human, || {
-            let mut object = self.stats_json(&stats);
-            object["schedules"] = schedules.iter().map(|one| schedule_json(output, one)).collect();
-            object["dead_letters"] = dead.iter().map(|job| job_json(output, job)).collect();
-            object
-        })
+        let mut object = self.stats_json(&stats);
+        object["schedules"] = schedules.iter().map(|one| schedule_json(output, one)).collect();
+        object["dead_letters"] = dead.iter().map(|job| job_json(output, job)).collect();
+        output.print(tables.join("\n\n"), object)
     }
 
     async fn jobs(&self, state: Option<State>, limit: u64) -> Result<(), Stop> {
@@ -312,8 +296,8 @@ impl Named {
             return Err(failure.with_advice(advice).into());
         }
 
-        let jobs = if retried == 1 { "job" } else { "jobs" };
-        self.confirm(&format!("retried {retried} {jobs} of"), json!({ "retried": retried }))
+        let jobs = counted(retried, "job");
+        self.confirm(&format!("retried {jobs} of"), json!({ "retried": retried }))
     }
 
     async fn cancel(&self, number: u128, order_key: Option<String>) -> Result<(), Stop> {
@@ -346,40 +330,38 @@ fn job_cells(output: Output, ListedJob { job, state, at, error, .. }: &ListedJob
         output.key(&job.order_key),
         job.failures.to_string(),
         show_time(*at),
-        if error.is_empty() { "-".to_owned() } else { Encoding::Text.show(error.as_bytes()) },
+        if error.is_empty() { "-".to_owned() } else { show_text(error) },
         output.cell(&job.body),
     ]
 }
 
 /// The number is a string, because it exceeds the precision of many JSON readers.
 fn job_json(output: Output, ListedJob { job, state, at, error, .. }: &ListedJob) -> Value {
-    let mut object = json!({
+    let object = json!({
         "number": job.number.to_string(),
         "state": state_name(*state),
         "failures": job.failures,
         "time": show_time(*at),
         "error": (!error.is_empty()).then_some(error),
     });
-    output.add_field(&mut object, "order_key", &job.order_key);
-    output.add_field(&mut object, "body", &job.body);
-    object
+    let object = output.with_field(object, "order_key", &job.order_key);
+    output.with_field(object, "body", &job.body)
 }
 
 fn schedule_cells(schedule: &ListedSchedule) -> Vec<String> {
     let ListedSchedule { name, cron, zone, last, next, .. } = schedule;
-    let texts = [name, cron, zone].map(|text| Encoding::Text.show(text.as_bytes()));
-    let ticks = [last.map_or_else(|| "-".to_owned(), show_time), show_time(*next)];
+    let texts = [name, cron, zone].map(show_text);
+    let ticks = [or_dash(last.map(show_time)), show_time(*next)];
     texts.into_iter().chain(ticks).collect()
 }
 
 fn schedule_json(output: Output, schedule: &ListedSchedule) -> Value {
-    let mut object = json!({
+    let object = json!({
         "name": schedule.name,
         "cron": schedule.cron,
         "zone": schedule.zone,
         "last": schedule.last.map(show_time),
         "next": show_time(schedule.next),
     });
-    output.add_field(&mut object, "body", &schedule.body);
-    object
+    output.with_field(object, "body", &schedule.body)
 }

@@ -33,7 +33,7 @@ use super::cluster::{other_namespace, show_keys, user_bound};
 use super::findings;
 use super::import::bar;
 use super::restore::start_with;
-use crate::args::Recover;
+use crate::args::low::RecoverArgs;
 use crate::encoding::Encoding;
 use crate::failure::Failure;
 use crate::log::say;
@@ -48,7 +48,7 @@ struct Found {
 }
 
 /// Runs `recover`.
-pub async fn run(output: Output, asked: Recover, has_credentials: bool) -> Result<(), Stop> {
+pub async fn run(output: Output, asked: RecoverArgs, has_credentials: bool) -> Result<(), Stop> {
     let place = TargetDir::claim(&asked.to, &asked.from)?;
     let sources = place.sources();
     let from = asked.from.clone();
@@ -73,7 +73,7 @@ pub async fn run(output: Output, asked: Recover, has_credentials: bool) -> Resul
     let mut lines = lines(&survey, output.encoding);
     lines.extend(damage(&survey, &losses, output.encoding).map(|damage| format!("\n{damage}")));
 
-    let cluster_name = asked.cluster_name.unwrap_or_else(|| survey.cluster_name.clone());
+    let cluster_name = asked.cluster.cluster_name.unwrap_or_else(|| survey.cluster_name.clone());
     let table = policy.namespaces();
     let mut plan = Plan::new(cluster_name, survey.clock());
     plan.namespaces = table.all().filter(|namespace| !namespace.is_reserved()).cloned().collect();
@@ -90,8 +90,8 @@ pub async fn run(output: Output, asked: Recover, has_credentials: bool) -> Resul
     if let Some(replication) = &survey.replication {
         plan.replication = replication.clone();
     }
-    plan.replication.restore_with(asked.replicas);
-    plan.level_max = asked.level_max;
+    plan.replication.restore_with(asked.cluster.replicas);
+    plan.level_max = asked.cluster.level_max;
 
     let start = start_with(&asked.to, plan.rules.head.mode == Mode::Closed);
     let old = survey.cluster;
@@ -117,24 +117,20 @@ pub async fn run(output: Output, asked: Recover, has_credentials: bool) -> Resul
 
     let (cluster, rows) = built?;
     output.confirm(
-        || {
-            format!(
-                "{lines}\nrecovered {} into {to}: the cluster {cluster}, in place of {old}\n\
-                 start it: {start}",
-                show_rows(rows)
-            )
-        },
-        || {
-            json!({
-                "rows": rows,
-                "cluster": cluster.to_string(),
-                "old_cluster": old.to_string(),
-                "data": to,
-                "partitions": report,
-                "damaged": damaged,
-                "replica_records_lost": has_lost_replicas,
-            })
-        },
+        format!(
+            "{lines}\nrecovered {} into {to}: the cluster {cluster}, in place of {old}\n\
+             start it: {start}",
+            show_rows(rows)
+        ),
+        json!({
+            "rows": rows,
+            "cluster": cluster.to_string(),
+            "old_cluster": old.to_string(),
+            "data": to,
+            "partitions": report,
+            "damaged": damaged,
+            "replica_records_lost": has_lost_replicas,
+        }),
     )
 }
 
@@ -147,7 +143,7 @@ fn inspect(from: &[PathBuf], sources: &Path, has_credentials: bool) -> Result<Fo
 
 fn check(
     Found { survey, losses, .. }: &Found,
-    asked: &Recover,
+    asked: &RecoverArgs,
     encoding: Encoding,
 ) -> Result<(), Failure> {
     if survey.is_empty() {
@@ -341,7 +337,7 @@ fn lines(survey: &Survey, encoding: Encoding) -> String {
 
     let header =
         ["PARTITION", "KEYS", "TAKEN FROM", "APPLIED", "COMMITTED", "LAST ENTRY", "MAY BE LOST"];
-    let table = output::table(Some(&header), rows);
+    let table = output::table(&header, rows);
     let mut users = pieces.iter().filter(|piece| !piece.is_system());
     if users.clone().count() < 2 || users.all(Piece::has_quorum) {
         return table;

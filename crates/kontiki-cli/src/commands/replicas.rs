@@ -14,6 +14,7 @@ use tokio::time::sleep;
 use crate::args::replicas::ReplicasChange;
 use crate::log::say;
 use crate::output::{self, Output, Stop};
+use crate::values::counted;
 
 /// The polling interval while waiting.
 const POLL_EVERY: Duration = Duration::from_millis(200);
@@ -102,23 +103,21 @@ pub async fn run(
     let Progress { replicas, nodes, pending } = progress;
     let whose =
         name.map_or_else(|| "the cluster".to_owned(), |name| format!("the namespace {name}"));
-    let count = if replicas == 1 { "1 replica".to_owned() } else { format!("{replicas} replicas") };
+    let count = counted(replicas.into(), "replica");
     output.confirm(
-        || match pending {
+        match pending {
             0 => format!("{whose} has {count}"),
             _ => format!(
                 "{whose} is changing to {count}; `kontiki replicas` shows how many partitions are \
                  pending"
             ),
         },
-        || {
-            json!({
-                "namespace": name,
-                "replicas": replicas,
-                "nodes": nodes,
-                "pending_partitions": pending,
-            })
-        },
+        json!({
+            "namespace": name,
+            "replicas": replicas,
+            "nodes": nodes,
+            "pending_partitions": pending,
+        }),
     )
 }
 
@@ -136,36 +135,30 @@ async fn show(client: &Client, only: Option<NamespaceId>, output: Output) -> Res
     let namespaces: Vec<_> =
         listed.iter().map(|one| (one, Progress::of(&map, &factors, Some(one.id)))).collect();
     let inherits = |id: NamespaceId| !factors.namespaces.contains_key(&id);
+    let row = |name: &str, of: &Progress, note: &str| {
+        vec![name.to_owned(), format!("{}{note}", of.replicas), of.pending.to_string()]
+    };
+    let rows = namespaces
+        .iter()
+        .map(|(one, of)| row(&one.name, of, if inherits(one.id) { " (inherited)" } else { "" }));
+    let rows = [row("(cluster)", &cluster, "")].into_iter().chain(rows);
+
+    let objects = namespaces.iter().map(|(one, of)| {
+        json!({
+            "name": one.name,
+            "replicas": of.replicas,
+            "inherited": inherits(one.id),
+            "pending_partitions": of.pending,
+        })
+    });
     output.print(
-        || {
-            let row = |name: &str, of: &Progress, note: &str| {
-                vec![name.to_owned(), format!("{}{note}", of.replicas), of.pending.to_string()]
-            };
-            let own = namespaces.iter().map(|(one, of)| {
-                row(&one.name, of, if inherits(one.id) { " (inherited)" } else { "" })
-            });
-            output::table(
-                Some(&["NAMESPACE", "REPLICAS", "PENDING PARTITIONS"]),
-                [row("(cluster)", &cluster, "")].into_iter().chain(own),
-            )
-        },
-        || {
-            let own = namespaces.iter().map(|(one, of)| {
-                json!({
-                    "name": one.name,
-                    "replicas": of.replicas,
-                    "inherited": inherits(one.id),
-                    "pending_partitions": of.pending,
-                })
-            });
-            let Progress { replicas, nodes, pending } = cluster;
-            json!({
-                "replicas": replicas,
-                "nodes": nodes,
-                "pending_partitions": pending,
-                "namespaces": own.collect::<Vec<_>>(),
-            })
-        },
+        output::table(&["NAMESPACE", "REPLICAS", "PENDING PARTITIONS"], rows),
+        json!({
+            "replicas": cluster.replicas,
+            "nodes": cluster.nodes,
+            "pending_partitions": cluster.pending,
+            "namespaces": objects.collect::<Vec<_>>(),
+        }),
     )?;
 
     namespaces

@@ -5,14 +5,14 @@ use std::time::Duration;
 use kontiki::admin::{CallReport, StageTime};
 use serde_json::{Value, json};
 
-use crate::encoding::Encoding;
+use crate::encoding::show_text;
 
 /// Escapes the control characters in the text of a report, because that text comes from a remote
 /// node.
 pub fn escape(report: &mut CallReport) {
     let causes = report.stages.iter_mut().map(|time| &mut time.cause);
     for text in causes.chain([&mut report.operation]).chain(&mut report.error) {
-        *text = Encoding::Text.show(text.as_bytes());
+        *text = show_text(&*text);
     }
 }
 

@@ -17,7 +17,7 @@ use crate::output::{self, Output, Stop};
 use crate::settings::InitialPartitioning;
 use crate::signals;
 use crate::text::for_shell;
-use crate::values::show_rows;
+use crate::values::{counted, show_rows};
 
 /// How a new data directory takes the place of a cluster that has a member list.
 const WITH_MEMBERS: &str = "with --members, add that member's usual options; once it serves, start \
@@ -34,9 +34,10 @@ pub fn start_with(data: &Path, is_closed: bool) -> String {
     )
 }
 
-/// Adds the backup that `--at` has chosen to a JSON result.
-fn naming(chosen: Option<&Summary>, mut result: Value) -> Value {
-    if let Some(backup) = chosen {
+/// Adds the backup's version to a JSON result, and its name and time if `--at` has chosen it.
+fn naming(backup: &Summary, is_chosen: bool, mut result: Value) -> Value {
+    result["version"] = output::version(backup.version);
+    if is_chosen {
         result["backup"] = json!(backup.location.to_string());
         result["time"] = json!(time(backup));
     }
@@ -50,15 +51,15 @@ pub async fn run(output: Output, asked: Restore, has_credentials: bool) -> Resul
     super::server::raise_open_files();
     let bar = bar(None);
     let restore = asked.from.on_note(note).on_progress(shown_in(&bar)).into_directory(&asked.data);
-    let restore = asked.replicas.into_iter().fold(restore, DirectoryRestore::replicas);
+    let restore = asked.cluster.replicas.into_iter().fold(restore, DirectoryRestore::replicas);
     let mut restore = match asked.partitioning {
         None => restore,
         Some(InitialPartitioning::Even(count)) => restore.partitions(count),
         Some(InitialPartitioning::At(keys)) => restore.boundaries(keys),
     };
 
-    restore = asked.cluster_name.into_iter().fold(restore, DirectoryRestore::cluster_name);
-    restore = asked.level_max.into_iter().fold(restore, DirectoryRestore::level_max);
+    restore = asked.cluster.cluster_name.into_iter().fold(restore, DirectoryRestore::cluster_name);
+    restore = asked.cluster.level_max.into_iter().fold(restore, DirectoryRestore::level_max);
     if has_credentials {
         restore = restore.closed();
     }
@@ -69,27 +70,17 @@ pub async fn run(output: Output, asked: Restore, has_credentials: bool) -> Resul
     let data = asked.data.display().to_string();
     let version = backup.version;
     let start = start_with(&asked.data, is_closed);
-    output.confirm(
-        || {
-            format!(
-                "restored {} of version {version} into {data}: the cluster {cluster}\n\
-                 start it: {start}",
-                show_rows(rows)
-            )
-        },
-        || {
-            let version = output::version(version);
-            let cluster = cluster.to_string();
-            let result = json!({
-                "rows": rows,
-                "version": version,
-                "cluster": cluster,
-                "cluster_name": cluster_name,
-                "data": data,
-            });
-            naming(asked.is_chosen.then_some(&backup), result)
-        },
-    )
+    let human = format!(
+        "restored {} of version {version} into {data}: the cluster {cluster}\nstart it: {start}",
+        show_rows(rows)
+    );
+    let result = json!({
+        "rows": rows,
+        "cluster": cluster.to_string(),
+        "cluster_name": cluster_name,
+        "data": data,
+    });
+    output.confirm(human, naming(&backup, asked.is_chosen, result))
 }
 
 /// Restores one namespace of a backup into a running cluster.
@@ -113,7 +104,7 @@ pub async fn into(
 
     let RestoredNamespace { backup, rows, source, replaced, unconfirmed, .. } = restored?;
     let version = backup.version;
-    let unconfirmed = super::user::unconfirmed_nodes(&unconfirmed);
+    let unconfirmed = super::user::unconfirmed(&unconfirmed);
     let into = if replaced {
         format!(
             "{name}; `kontiki namespace list` shows the replaced namespace, which is kept for 24 \
@@ -122,20 +113,16 @@ pub async fn into(
     } else {
         format!("the new namespace {name}")
     };
+    let result = json!({
+        "rows": rows,
+        "from_namespace": source,
+        "namespace": name,
+        "replaced": replaced,
+        "unconfirmed": unconfirmed,
+    });
     output.confirm(
-        || format!("restored {} of {source} at version {version} into {into}", show_rows(rows)),
-        || {
-            let version = output::version(version);
-            let result = json!({
-                "rows": rows,
-                "version": version,
-                "from_namespace": source,
-                "namespace": name,
-                "replaced": replaced,
-                "unconfirmed": unconfirmed,
-            });
-            naming(asked.is_chosen.then_some(&backup), result)
-        },
+        format!("restored {} of {source} at version {version} into {into}", show_rows(rows)),
+        naming(&backup, asked.is_chosen, result),
     )
 }
 
@@ -161,21 +148,14 @@ pub async fn prefix(
 
     let RestoredPrefix { backup, rows, deleted, .. } = restored?;
     let version = backup.version;
-    let keys = if rows == 1 { "key" } else { "keys" };
+    let keys = counted(rows, "key");
     let place = match &asked.table {
         Some(table) => format!("of the table `{}`", kontiki::admin::key::escape(table.as_bytes())),
         None => format!("under `{}`", output.key(&asked.prefix)),
     };
+    let result = json!({ "rows": rows, "deleted": deleted, "namespace": namespace });
     output.confirm(
-        || format!("restored {rows} {keys} {place} as of version {version}, and deleted {deleted}"),
-        || {
-            let result = json!({
-                "rows": rows,
-                "deleted": deleted,
-                "version": output::version(version),
-                "namespace": namespace,
-            });
-            naming(asked.is_chosen.then_some(&backup), result)
-        },
+        format!("restored {keys} {place} as of version {version}, and deleted {deleted}"),
+        naming(&backup, asked.is_chosen, result),
     )
 }

@@ -1,36 +1,26 @@
 //! `slow`: lists the recent slow calls of all members.
 
+use kontiki::Client;
 use kontiki::admin::{CallReport, Millis};
-use kontiki::{Client, ErrorKind};
 use serde_json::{Value, json};
 
+use super::cluster::gathered;
 use super::reports;
-use crate::encoding::Encoding;
+use crate::encoding::show_text;
 use crate::log::say;
-use crate::output::{self, Output, Stop};
+use crate::output::{self, Output, Stop, or_dash};
 use crate::values::{time_of, timestamp};
 
 /// Prints one row for each slow call, the newest last.
 pub async fn list(client: &Client, output: Output) -> Result<(), Stop> {
-    let answers = client.slow_calls().await?;
-    let has_answer = answers.iter().any(|(_, answer)| answer.is_ok());
-    let mut calls = Vec::new();
-    for (node, answer) in answers {
-        match answer {
-            Ok(listed) => calls.extend(listed),
-            Err(error) if !has_answer || error.kind() == ErrorKind::Denied => {
-                return Err(error.into());
-            }
-            Err(error) => {
-                let why = Encoding::Text.show(error.to_string().as_bytes());
-                say(&format!("kontiki: the slow calls of {} are missing: {why}", node.id));
-            }
-        }
-    }
+    let mut calls = gathered(client.slow_calls().await?, |node, error| {
+        let why = show_text(error.to_string());
+        say(&format!("kontiki: the slow calls of {} are missing: {why}", node.id));
+    })?;
     calls.sort_by_key(|call| call.ended_ms);
     output.print(
-        || table(&calls),
-        || json!({ "slow_calls": calls.iter().map(reports::to_json).collect::<Value>() }),
+        table(&calls),
+        json!({ "slow_calls": calls.iter().map(reports::to_json).collect::<Value>() }),
     )
 }
 
@@ -40,23 +30,19 @@ fn table(calls: &[CallReport]) -> String {
                 take"
             .to_owned();
     }
-    let or_dash = |cell: Option<String>| cell.unwrap_or_else(|| "-".to_owned());
     let rows = calls.iter().cloned().map(|mut call| {
         reports::escape(&mut call);
         vec![
             format!("{:.3}", timestamp(time_of(call.ended_ms))),
-            or_dash(call.node.map(|node| node.to_string())),
+            or_dash(call.node),
             call.operation.clone(),
-            or_dash(call.partition.map(|partition| partition.to_string())),
+            or_dash(call.partition),
             Millis::from(call.took).to_string(),
             or_dash(call.error.clone()),
             call.summary(),
         ]
     });
-    output::table(
-        Some(&["TIME", "NODE", "OPERATION", "PARTITION", "TOOK", "ERROR", "STAGES"]),
-        rows,
-    )
+    output::table(&["TIME", "NODE", "OPERATION", "PARTITION", "TOOK", "ERROR", "STAGES"], rows)
 }
 
 #[cfg(test)]

@@ -52,8 +52,8 @@ pub async fn run(client: &Client, output: Output, command: TableCommand) -> Resu
             check_exists(&table).await?;
             let rows = table.drop_all().await?;
             output.confirm(
-                || format!("dropped the table `{}`, with {}", name_of(&table), show_rows(rows)),
-                || json!({ "table": table.name(), "rows": rows }),
+                format!("dropped the table `{}`, with {}", name_of(&table), show_rows(rows)),
+                json!({ "table": table.name(), "rows": rows }),
             )
         }
     }
@@ -202,7 +202,7 @@ async fn show(table: &TableView, output: Output) -> Result<(), Stop> {
     object["upgraded_rows"] = progress.map(|progress| progress.rows_done).into();
     object["rows"] = count.into();
     object["partial"] = is_partial.into();
-    output.print(|| output::facts(facts), || object)
+    output.print(output::facts(facts), object)
 }
 
 /// Prints up to `limit` rows, or all for 0, and returns their number.
@@ -351,5 +351,5 @@ async fn export(
         say(&format!("kontiki: {summary}"));
         return Ok(());
     }
-    output.confirm(|| summary.clone(), || json!({ "rows": sink.rows }))
+    output.confirm(summary, json!({ "rows": sink.rows }))
 }

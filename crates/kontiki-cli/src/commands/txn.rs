@@ -2,10 +2,11 @@
 
 use std::cmp::Reverse;
 
+use kontiki::Client;
 use kontiki::admin::TxnStatus;
-use kontiki::{Client, ErrorKind};
 use serde_json::{Value, json};
 
+use super::cluster::gathered;
 use crate::log::say;
 use crate::output::{self, Output, Stop};
 
@@ -15,21 +16,9 @@ fn state(txn: &TxnStatus) -> &'static str {
 
 /// Prints one row for each transaction and partition.
 pub async fn list(client: &Client, output: Output) -> Result<(), Stop> {
-    let answers = client.transactions().await?;
-    let has_answer = answers.iter().any(|(_, answer)| answer.is_ok());
-    let mut all = Vec::new();
-    for (node, answer) in answers {
-        match answer {
-            Ok(listed) => all.extend(listed),
-            Err(error) if !has_answer || error.kind() == ErrorKind::Denied => {
-                return Err(error.into());
-            }
-            Err(error) => {
-                say(&format!("kontiki: the partitions that {node} leads are missing: {error}"))
-            }
-        }
-    }
-
+    let mut all = gathered(client.transactions().await?, |node, error| {
+        say(&format!("kontiki: the partitions that {node} leads are missing: {error}"));
+    })?;
     all.sort_by_key(|txn| Reverse(txn.age_ms));
     let map = client.map();
     let decider = |txn: &TxnStatus| {
@@ -50,7 +39,7 @@ pub async fn list(client: &Client, output: Output) -> Result<(), Stop> {
     });
 
     let objects = all.iter().map(|txn| {
-        let mut object = json!({
+        let object = json!({
             "id": txn.id,
             "partition": txn.partition.0,
             "namespace_id": txn.namespace.0,
@@ -60,22 +49,11 @@ pub async fn list(client: &Client, output: Output) -> Result<(), Stop> {
             "decided_by": decider(txn).map(|id| id.0),
             "version": txn.committed.map(output::version),
         });
-
-        if let Some(fields) = object.as_object_mut() {
-            output.encoding.add_field(fields, "anchor", &txn.anchor);
-        }
-        object
+        output.with_field(object, "anchor", &txn.anchor)
     });
 
     let header = ["TRANSACTION", "PARTITION", "STATE", "LOCKS", "AGE", "DECIDED BY", "ANCHOR"];
-    output.print(
-        || {
-            if all.is_empty() {
-                "no transaction is under way".to_owned()
-            } else {
-                output::table(Some(&header), rows)
-            }
-        },
-        || json!({ "transactions": objects.collect::<Value>() }),
-    )
+    let human =
+        if all.is_empty() { "no transaction is under way" } else { &output::table(&header, rows) };
+    output.print(human, json!({ "transactions": objects.collect::<Value>() }))
 }

@@ -6,9 +6,9 @@ use kontiki::Client;
 use kontiki::access::{
     AccessChange, Fingerprint, Grant, Mode, Right, User, UserKey, Users, relative_time,
 };
-use kontiki::admin::{AccessChanged, NamespaceId};
+use kontiki::admin::NamespaceId;
 use kontiki::namespace::{Namespaces, Selection};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::args::access::{GrantArgs, UserCommand};
 use crate::encoding::Encoding;
@@ -44,21 +44,19 @@ pub async fn run(
         UserCommand::Add { name, no_token: false, valid } => {
             let (token, changed) = client.add_user(&name, valid).await?;
             let key = token.key()?;
-            let unconfirmed = unconfirmed(&changed);
+            let unconfirmed = unconfirmed(&changed.unconfirmed);
             if token.authority()?.is_empty() {
                 say("kontiki: the nodes have no secret, so a client needs --tls-ca beside this \
                      token");
             }
-            let json = || {
-                json!({
-                    "user": name,
-                    "token": token.expose(),
-                    "key": key.fingerprint.to_string(),
-                    "expires_ms": key.expires_ms,
-                    "unconfirmed": unconfirmed,
-                })
-            };
-            return output.print(|| token.expose().to_owned(), json);
+            let object = json!({
+                "user": name,
+                "token": token.expose(),
+                "key": key.fingerprint.to_string(),
+                "expires_ms": key.expires_ms,
+                "unconfirmed": unconfirmed,
+            });
+            return output.print(token.expose(), object);
         }
         UserCommand::Add { name, .. } => AccessChange::AddUser { user: name, key: None },
         UserCommand::Remove { name, key: None } => AccessChange::RemoveUser { user: name },
@@ -88,21 +86,16 @@ pub async fn apply(
 ) -> Result<(), Stop> {
     let text = change.to_string();
     let changed = client.change_access(change).await?;
-    let unconfirmed = unconfirmed(&changed);
+    let unconfirmed = unconfirmed(&changed.unconfirmed);
     output.confirm(
-        || done.to_owned(),
-        || json!({ "change": text, "rules_version": changed.version, "unconfirmed": unconfirmed }),
+        done,
+        json!({ "change": text, "rules_version": changed.version, "unconfirmed": unconfirmed }),
     )
 }
 
 /// Warns about the nodes that have not confirmed a change of the access rules, and returns their
 /// ids.
-pub fn unconfirmed(changed: &AccessChanged) -> Vec<u64> {
-    unconfirmed_nodes(&changed.unconfirmed)
-}
-
-/// Like [`unconfirmed`], for a list of nodes.
-pub fn unconfirmed_nodes(nodes: &[kontiki::NodeId]) -> Vec<u64> {
+pub fn unconfirmed(nodes: &[kontiki::NodeId]) -> Vec<u64> {
     for node in nodes {
         say(&format!(
             "kontiki: {node} has not confirmed the change; it enforces the previous access rules \
@@ -215,25 +208,21 @@ fn list(all: &Users, roles: &Roles, names: &Namespaces, output: Output) -> Resul
         object
     });
     output.print(
-        || output::table(Some(&["USER", "GRANTS", "KEYS"]), rows),
-        || {
-            json!({
-                "mode": all.mode.to_string(),
-                "rules_version": all.version,
-                "users": users.collect::<Value>(),
-            })
-        },
+        output::table(&["USER", "GRANTS", "KEYS"], rows),
+        json!({
+            "mode": all.mode.to_string(),
+            "rules_version": all.version,
+            "users": users.collect::<Value>(),
+        }),
     )
 }
 
 fn user_json(name: &str, user: &User, names: &Namespaces, encoding: Encoding) -> Value {
     let grants = user.grants.iter().map(|grant| {
-        let mut object = Map::from_iter([("right".to_owned(), grant.right().to_string().into())]);
+        let mut object = json!({ "right": grant.right().to_string() });
         if let Some(id) = grant.named_namespace() {
-            object.insert(
-                "namespace".to_owned(),
-                names.get(id).map_or_else(|| id.to_string(), |found| found.name.clone()).into(),
-            );
+            object["namespace"] =
+                names.get(id).map_or_else(|| id.to_string(), |found| found.name.clone()).into();
         }
         if let Some(prefix) = grant.prefix().filter(|prefix| !prefix.is_empty()) {
             encoding.add_field(&mut object, "prefix", prefix);

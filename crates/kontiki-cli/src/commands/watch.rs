@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use kontiki::{Client, ErrorKind, Event, Mark, Update, WatchOptions};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::args::OutputFormat;
@@ -92,14 +92,11 @@ impl Printer {
     }
 
     fn object(&self, event: &Event) -> Value {
-        let mut object = Map::new();
-        object.insert("type".to_owned(), kind(event).into());
-        object.insert("version".to_owned(), output::version(event.version));
-        self.output.encoding.add_field(&mut object, "key", &event.key);
+        let mut object = json!({ "type": kind(event), "version": output::version(event.version) });
         if let Some(value) = event.value.as_ref().filter(|_| !self.keys_only) {
             self.output.encoding.add_field(&mut object, "value", value);
         }
-        Value::Object(object)
+        self.output.with_field(object, "key", &event.key)
     }
 }
 

@@ -21,7 +21,7 @@ const HOLD_FOR: Duration = Duration::from_millis(200);
 pub struct Listing {
     format: OutputFormat,
     /// The header, until it is printed.
-    header: Option<Vec<&'static str>>,
+    header: Vec<&'static str>,
     rows: Vec<Vec<String>>,
     json: String,
     /// The number of items so far.
@@ -33,7 +33,7 @@ impl Listing {
     pub fn new(output: Output, header: &[&'static str]) -> Self {
         Self {
             format: output.format,
-            header: Some(header.to_vec()),
+            header: header.to_vec(),
             rows: Vec::new(),
             json: String::new(),
             count: 0,
@@ -64,7 +64,7 @@ impl Listing {
             line(std::mem::take(&mut self.json).trim_end())?;
         }
         if !self.rows.is_empty() {
-            line(&table(self.header.take().as_deref(), std::mem::take(&mut self.rows)))?;
+            line(&table(&std::mem::take(&mut self.header), std::mem::take(&mut self.rows)))?;
         }
         Ok(())
     }

@@ -63,7 +63,7 @@ macro_rules! server_settings {
 }
 
 /// Combines the values of a repeated flag.
-fn joined<'a>(values: impl IntoIterator<Item = &'a (impl AsRef<OsStr> + 'a)>) -> String {
+fn joined<'a, T: AsRef<OsStr> + 'a>(values: impl IntoIterator<Item = &'a T>) -> String {
     values.into_iter().map(|value| value.as_ref().to_string_lossy()).collect::<Vec<_>>().join(",")
 }
 

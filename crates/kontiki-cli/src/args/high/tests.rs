@@ -14,7 +14,7 @@ fn task_of(line: &str) -> Result<Task, Failure> {
 
 #[test]
 fn keys_and_values_are_bytes_after_the_check() {
-    let Task::Put { key, value, conditions, .. } =
+    let Task::Put { to: Guarded { key, conditions, .. }, value, .. } =
         task_of("put -e hex 6b 00ff --if-value 01 --if-version 7").expect("checks")
     else {
         panic!("not a put");
@@ -46,7 +46,7 @@ fn ranges_have_both_ends() {
     ];
     for (line, start, end) in spans {
         let span = match task_of(line).expect(line) {
-            Task::Scan(Scan { span, .. })
+            Task::Scan(span, _)
             | Task::Export(Export { span, .. })
             | Task::DeleteRange { span, .. } => span,
             other => panic!("{line} is {other:?}"),

@@ -299,11 +299,11 @@ pub async fn start_node(
         .filter(|id| id.0 != u64::from(node))
         .map(|id| format!("; the cluster calls it {id}"))
         .unwrap_or_default();
-    let human = || match &obstacle {
+    let human = match &obstacle {
         None => format!("node {node} serves at {}{other_id}", layout.grpc(node)),
         Some(obstacle) => format!("node {node} runs, but cannot serve yet: {obstacle}"),
     };
-    output.confirm(human, || json!({ "node": node, "serves": obstacle.is_none() }))
+    output.confirm(human, json!({ "node": node, "serves": obstacle.is_none() }))
 }
 
 /// Adds a node to a running cluster, and says whether it serves. A node that does not start is not
@@ -448,14 +448,12 @@ pub fn welcome(
     }
 
     output.confirm(
-        || lines.join("\n"),
-        || {
-            json!({
-                "endpoints": layout.endpoints(),
-                "etcd": etcd,
-                "console": console,
-                "nodes": state.nodes,
-            })
-        },
+        lines.join("\n"),
+        json!({
+            "endpoints": layout.endpoints(),
+            "etcd": etcd,
+            "console": console,
+            "nodes": state.nodes,
+        }),
     )
 }

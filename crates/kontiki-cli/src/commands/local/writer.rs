@@ -13,7 +13,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 use crate::output::{Output, Stop};
 
 /// The first letters of the counters' keys. With the default partitions, they fall into three,
@@ -113,11 +113,10 @@ impl Counter {
     /// Reads the counter, checks it, and deletes it.
     async fn close(&self, client: &Client) -> Result<(), Failure> {
         let unread = |error| {
-            let message = format!(
+            Failure::unavailable(format!(
                 "no loss was seen, but the last writes could not be read back, so they are \
                  unchecked ({error})"
-            );
-            Failure { exit: Exit::Unavailable, kind: "unavailable", message }
+            ))
         };
         let row = client.get(self.key.clone()).await.map_err(unread)?;
         let value = row.map_or(Some(0), |row| std::str::from_utf8(&row.value).ok()?.parse().ok());
@@ -162,20 +161,16 @@ async fn keep_reporting(
         let seconds = began.elapsed().as_secs();
         let pause_ms = pause.as_millis() as u64;
         output.print(
-            || {
-                format!(
-                    "{seconds:>5} s {rate:>7} writes/s   longest pause {pause_ms:>5} ms   {total} \
-                     acknowledged, no loss seen"
-                )
-            },
-            || {
-                json!({
-                    "seconds": seconds,
-                    "writes_per_second": rate,
-                    "pause_ms": pause_ms,
-                    "acknowledged": total,
-                })
-            },
+            format!(
+                "{seconds:>5} s {rate:>7} writes/s   longest pause {pause_ms:>5} ms   {total} \
+                 acknowledged, no loss seen"
+            ),
+            json!({
+                "seconds": seconds,
+                "writes_per_second": rate,
+                "pause_ms": pause_ms,
+                "acknowledged": total,
+            }),
         )?;
     }
 }
@@ -204,13 +199,11 @@ pub async fn run(
     try_join_all(counters.iter().map(|counter| counter.close(client))).await?;
     let total = acknowledged(&counters);
     output.print(
-        || {
-            format!(
-                "all {total} acknowledged writes are there, and none was applied twice; the \
-                 longest pause was {pause_ms} ms"
-            )
-        },
-        || json!({ "acknowledged": total, "lost": 0, "longest_pause_ms": pause_ms }),
+        format!(
+            "all {total} acknowledged writes are there, and none was applied twice; the \
+             longest pause was {pause_ms} ms"
+        ),
+        json!({ "acknowledged": total, "lost": 0, "longest_pause_ms": pause_ms }),
     )
 }
 

@@ -21,9 +21,10 @@ pub async fn can_stop(
 ) -> Result<(), Stop> {
     let map = client.refresh_map().await?;
     let nodes = &named.iter().map(|node| id_of(&map, node)).collect::<Result<Vec<_>, _>>()?;
+    let names = nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(" and ");
     let mut last_said = None;
     while let Some(obstacle) = check(client, nodes).await? {
-        let message = format!("{} cannot be stopped now: {obstacle}", names(nodes));
+        let message = format!("{names} cannot be stopped now: {obstacle}");
         if !wait {
             return Err(Failure { exit: Exit::NotFound, kind: "condition_failed", message }.into());
         }
@@ -32,24 +33,11 @@ pub async fn can_stop(
         }
         last_said = Some(message);
     }
+    let ids: Vec<_> = nodes.iter().map(|node| node.0).collect();
     output.print(
-        || {
-            format!(
-                "{} can be stopped: every partition keeps a majority that has caught up",
-                names(nodes)
-            )
-        },
-        || {
-            json!({
-                "nodes": nodes.iter().map(|node| node.0).collect::<Vec<_>>(),
-                "can_stop": true,
-            })
-        },
+        format!("{names} can be stopped: every partition keeps a majority that has caught up"),
+        json!({ "nodes": ids, "can_stop": true }),
     )
-}
-
-fn names(nodes: &[NodeId]) -> String {
-    nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(" and ")
 }
 
 /// Returns the reason why the nodes cannot be stopped, if there is one.

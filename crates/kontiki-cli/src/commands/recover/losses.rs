@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use kontiki::Error;
 use kontiki::access::Policy;
 use kontiki::admin::{KeyRange, NamespaceId, key};
-use serde_json::{Map, Value};
+use serde_json::{Value, json};
 
 use super::survey::Survey;
 use crate::commands::cluster::show_key;
@@ -92,22 +92,20 @@ pub fn table(losses: &[Loss], encoding: Encoding) -> String {
     });
     format!(
         "{EXPLANATION}\n{}",
-        output::table(Some(&["NAMESPACE", "FIRST KEY", "LAST KEY", "ROWS KEPT"]), rows)
+        output::table(&["NAMESPACE", "FIRST KEY", "LAST KEY", "ROWS KEPT"], rows)
     )
 }
 
 /// Formats the ranges as JSON. A range that is open at one end lacks that field.
 pub fn json(losses: &[Loss], encoding: Encoding) -> Vec<Value> {
     let object = |loss: &Loss| {
-        let mut object = Map::new();
-        object.insert("namespace".to_owned(), loss.namespace.as_str().into());
+        let mut object = json!({ "namespace": loss.namespace, "rows_kept": loss.rows_kept });
         for (name, user) in [("first", loss.first()), ("last", loss.last())] {
             if let Some(user) = user {
                 encoding.add_field(&mut object, name, user);
             }
         }
-        object.insert("rows_kept".to_owned(), loss.rows_kept.into());
-        Value::Object(object)
+        object
     };
     losses.iter().map(object).collect()
 }
