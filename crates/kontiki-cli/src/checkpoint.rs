@@ -105,9 +105,7 @@ impl Checkpoint {
     /// Writes the checkpoint, replacing the previous one. It is not synced, because an older
     /// checkpoint after a power failure only causes some puts to be repeated.
     pub fn save(&self, path: &Path) -> Result<(), Failure> {
-        let fail = |error: std::io::Error| {
-            Failure::file(format!("writing the checkpoint {}", path.display()), &error)
-        };
+        let fail = Failure::on_path("writing the checkpoint", path);
         let mut beside = path.as_os_str().to_owned();
         beside.push(".new");
         let beside = PathBuf::from(beside);

@@ -80,13 +80,9 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
         }
         Task::Cert(CertCommand::User(files)) => {
             let credentials = credentials()?;
-            cert::user(
-                credentials.secret.clone(),
-                &self::connect(&endpoints, timeout, credentials).await?,
-                output,
-                &files,
-            )
-            .await
+            let secret = credentials.secret.clone();
+            let client = self::connect(&endpoints, timeout, credentials).await?;
+            cert::user(secret, &client, output, &files).await
         }
         Task::User(command) => user::run(&connect().await?, namespace, output, command).await,
         Task::Access(command) => access::run(&connect().await?, output, command).await,
@@ -168,34 +164,23 @@ async fn connect(
     timeout: Duration,
     credentials: Credentials,
 ) -> Result<Client, Stop> {
-    let Credentials { secret, token, certificates, node_names } = credentials;
-    let options = ClientOptions {
-        timeout,
-        secret,
-        token,
-        certificates,
-        node_names,
-        ..ClientOptions::default()
-    };
+    let options = ClientOptions { timeout, ..credentials.into_options() };
     let connected = Client::connect_with(endpoints.iter().cloned(), options).await;
-    connected.map_err(|error| match error.kind() {
-        ErrorKind::Unavailable if error.message().contains("it is being created") => {
-            let message = format!(
+    connected.map_err(|error| {
+        let message = match error.kind() {
+            ErrorKind::Unavailable if error.message().contains("it is being created") => format!(
                 "a node answers at {}, but its cluster is still being created: start the other \
                  nodes of its --members; its /readyz says what it waits for",
                 endpoints.join(" or ")
-            );
-            Failure { message, ..Failure::from(error) }.into()
-        }
-        ErrorKind::Unavailable => {
-            let message = format!(
+            ),
+            ErrorKind::Unavailable => format!(
                 "no node answers at {}: is one running there? --endpoints names other addresses \
                  ({error})",
                 endpoints.join(", ")
-            );
-            Failure { message, ..Failure::from(error) }.into()
-        }
-        _ => error.into(),
+            ),
+            _ => return error.into(),
+        };
+        Failure { message, ..Failure::from(error) }.into()
     })
 }
 

@@ -2,6 +2,7 @@
 
 use std::error::Error as _;
 use std::fmt;
+use std::path::Path;
 
 use kontiki::{Error, ErrorKind};
 use kontiki_backup::Cause;
@@ -75,6 +76,11 @@ impl Failure {
     /// An I/O operation failed.
     pub fn file(action: impl fmt::Display, error: &std::io::Error) -> Self {
         Self { exit: Exit::Storage, kind: "io", message: format!("{action} failed: {error}") }
+    }
+
+    /// Like [`Failure::file`], for `map_err` after an operation on a path.
+    pub fn on_path(action: &str, path: &Path) -> impl Fn(std::io::Error) -> Self + Copy {
+        move |error| Self::file(format!("{action} {}", path.display()), &error)
     }
 
     /// A file or directory has invalid or unexpected contents.

@@ -11,6 +11,9 @@ use clap::builder::{OsStringValueParser, TypedValueParser};
 
 use crate::text::unquoted;
 
+/// The limit of [`read_small`]: ten times an operating system's CA bundle.
+pub const SMALL_BYTES_MAX: u64 = 4 << 20;
+
 /// Returns the clap parser for path arguments.
 pub fn parser() -> impl TypedValueParser<Value = PathBuf> {
     OsStringValueParser::new().try_map(|typed| argument(&typed))
@@ -95,12 +98,11 @@ fn below_home(typed: &Path, folder: &Path, home: Option<&Path>) -> Result<PathBu
 /// Reads a file of settings, certificates or state. It stops one byte past the limit, because the
 /// path may be that of a device or of a huge file.
 pub fn read_small(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
-    const BYTES_MAX: u64 = 4 * 1024 * 1024;
-
     let mut bytes = Vec::new();
-    if File::open(path)?.take(BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > BYTES_MAX {
+    if File::open(path)?.take(SMALL_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > SMALL_BYTES_MAX
+    {
         let why = format!(
-            "it is larger than the limit of {BYTES_MAX} bytes; check that the path is right"
+            "it is larger than the limit of {SMALL_BYTES_MAX} bytes; check that the path is right"
         );
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, why));
     }

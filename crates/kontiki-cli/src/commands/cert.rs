@@ -100,8 +100,7 @@ impl Files {
                 there.display()
             )));
         }
-        fs::create_dir_all(dir)
-            .map_err(|error| Failure::file(format!("making {}", dir.display()), &error))?;
+        fs::create_dir_all(dir).map_err(Failure::on_path("making", dir))?;
         Ok(Self { certificate, key, authority: dir.join("ca.crt"), force: *force })
     }
 
@@ -116,8 +115,7 @@ impl Files {
             all.push((&self.authority, secret.authority_pem()?, 0o644));
         }
         for (path, text, mode) in &all {
-            replace(path, text, *mode)
-                .map_err(|error| Failure::file(format!("writing {}", path.display()), &error))?;
+            replace(path, text, *mode).map_err(Failure::on_path("writing", path))?;
         }
         let names: Vec<_> = all.iter().map(|(path, ..)| path.display().to_string()).collect();
         output.confirm(format!("wrote {}", names.join(", ")), json!({ "files": names }))

@@ -31,8 +31,7 @@ const CAUGHT_UP_PROGRESS_EVERY: Duration = Duration::from_secs(60);
 
 fn pem(path: Option<&PathBuf>) -> Result<Option<String>, Failure> {
     let Some(path) = path else { return Ok(None) };
-    let bytes = crate::paths::read_small(path)
-        .map_err(|error| Failure::file(format!("reading {}", path.display()), &error))?;
+    let bytes = crate::paths::read_small(path).map_err(Failure::on_path("reading", path))?;
     let text = text::decode(&bytes)
         .map_err(|why| Failure::bad_file(format!("{} cannot be read: {why}", path.display())))?;
     Ok(Some(text.to_string()))

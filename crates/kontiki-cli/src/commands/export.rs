@@ -41,20 +41,16 @@ pub struct Sink {
 impl Sink {
     /// Opens the file, or standard output.
     pub async fn open(target: &Target) -> Result<Self, Failure> {
-        let options = |path: &std::path::Path, append: bool| {
-            let mut options = tokio::fs::OpenOptions::new();
-            let path = path.to_path_buf();
-            options.append(append).write(true).create_new(!append).create(append).mode(FILE_MODE);
-            async move { (options.open(&path).await, path) }
-        };
-        let (opened, path) = match target {
+        let (path, append) = match target {
             Target::Stdout => {
                 return Ok(Self::new(Box::new(tokio::io::stdout()), "standard output", true));
             }
-            Target::New(path) => options(path, false).await,
-            Target::Append(path) => options(path, true).await,
+            Target::New(path) => (path, false),
+            Target::Append(path) => (path, true),
         };
-        match opened {
+        let mut options = tokio::fs::OpenOptions::new();
+        options.append(append).write(true).create_new(!append).create(append).mode(FILE_MODE);
+        match options.open(path).await {
             Ok(file) => Ok(Self::new(Box::new(file), &path.display().to_string(), false)),
             Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
                 Err(Failure::bad_file(format!(

@@ -248,7 +248,7 @@ impl Lines {
 
 /// Opens a file, and returns its size unless it is a pipe.
 async fn open_file(path: &Path) -> Result<(File, Option<u64>), Failure> {
-    let fail = |error| Failure::file(format!("opening {}", path.display()), &error);
+    let fail = Failure::on_path("opening", path);
     let open = tokio::fs::File::open(path).await.map_err(fail)?;
     let metadata = open.metadata().await.map_err(fail)?;
     if metadata.is_dir() {

@@ -47,8 +47,7 @@ use crate::signals::Signals;
 /// Runs a `local` subcommand. `timeout` applies to the calls of `status`, `add` and `retire`, and
 /// to the writer's final reads.
 pub async fn run(args: LocalArgs, timeout: Duration, output: Output) -> Result<(), Stop> {
-    let dir = std::path::absolute(&args.dir)
-        .map_err(|error| Failure::file(format!("finding {}", args.dir.display()), &error))?;
+    let dir = std::path::absolute(&args.dir).map_err(Failure::on_path("finding", &args.dir))?;
     let of_node =
         |node| Layout::open(&dir).and_then(|layout| layout.check_known(node).map(|()| layout));
 

@@ -70,15 +70,7 @@ pub async fn run(
     if answer.is_err() && Instant::now() < until {
         let credentials = credentials()?;
         if !credentials.is_empty() {
-            let Credentials { secret, token, certificates, node_names } = credentials;
-            let options = ClientOptions {
-                secret,
-                token,
-                certificates,
-                node_names,
-                ..ClientOptions::default()
-            };
-            answer = is_ready(&address, &name, &options, until).await;
+            answer = is_ready(&address, &name, &credentials.into_options(), until).await;
         }
     }
 

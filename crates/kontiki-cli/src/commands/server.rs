@@ -161,16 +161,12 @@ fn by_flags(error: Error) -> Failure {
         ("`NodeBuilder::secret`", "KONTIKI_SECRET or --secret-file"),
         ("`NodeBuilder::insecure`", "KONTIKI_INSECURE=1"),
         ("`NodeBuilder::http_open`", "--http-open"),
+        ("http_listen", "http"),
+        ("etcd.listen", "--etcd"),
     ] {
         failure.message = failure.message.replace(option, flag);
     }
-    Failure {
-        message: ETCD_FLAGS.iter().fold(
-            failure.message.replace("http_listen", "http").replace("etcd.listen", "--etcd"),
-            by_flag,
-        ),
-        ..failure
-    }
+    Failure { message: ETCD_FLAGS.iter().fold(failure.message, by_flag), ..failure }
 }
 
 /// Raises the soft limit on open files and connections to the hard limit. The soft limit is low by
@@ -246,14 +242,10 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
     settings.doubts.iter().for_each(|doubt| tracing::warn!("{doubt}"));
     ignored_settings::variables();
     warn_of_traces(&settings.diagnostics);
-    let replicas = settings.replicas;
     let is_partitioned = settings.partitioning.is_some();
     let builder = node_builder(&settings)?;
     let bad_settings: Vec<_> =
         settings.problems.iter().cloned().chain(excessive_memory(&settings)).collect();
-    let backups = settings.backups.clone();
-    let retention = settings.retention;
-    let leave_timeout = settings.leave_timeout;
     if settings.raft != RaftOptions::default() {
         let RaftOptions { heartbeat_ms, election_min_ms, election_max_ms, .. } = settings.raft;
         tracing::info!(
@@ -274,10 +266,13 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
         serve_console(&node, settings.http.as_deref(), &settings.console_hosts);
         bad_settings.iter().for_each(|problem| node.note_problem(problem.clone()));
 
-        let scheduler = backups.start(&node, retention)?;
+        let scheduler = settings.backups.start(&node, settings.retention)?;
         let settled = tokio::spawn(ignored_settings::settled(
             node.client(),
-            Given { replicas, split_keys: is_partitioned.then(|| builder.options().cuts()) },
+            Given {
+                replicas: settings.replicas,
+                split_keys: is_partitioned.then(|| builder.options().cuts()),
+            },
         ));
 
         let lost = tokio::select! {
@@ -295,7 +290,7 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
     };
 
     // Leaving cannot be undone, so Ctrl-C only stops the node.
-    let leave_timeout = leave_timeout.filter(|_| name == Signal::SIGTERM);
+    let leave_timeout = settings.leave_timeout.filter(|_| name == Signal::SIGTERM);
     systemd.send("STOPPING=1\nSTATUS=stopping");
     tracing::info!("{name}: stopping the node; a second one ends the process at once");
     tokio::select! {

@@ -5,26 +5,26 @@
 //! name.
 
 use std::ffi::OsString;
-use std::io::Read as _;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
 use kontiki::{Certificates, Error, Pem, Secret, UserToken};
+use kontiki_client::ClientOptions;
 
 use super::file::{SettingList, SettingValue};
 use super::flags::{CredentialArgs, ServerArgs, SettingsFile};
 use super::given::Sources;
 use super::path_setting;
 use crate::failure::Failure;
+use crate::paths::{SMALL_BYTES_MAX, read_small};
 use crate::text::secrets::is_confidential;
 use crate::text::{self, bare, is_blank};
 
 /// The interval at which the certificate files are polled. Their contents are compared, so changed
 /// links and renames are detected too.
 const POLL_EVERY: Duration = Duration::from_secs(1);
-/// The maximum size of a credential file: ten times an operating system's CA bundle.
-const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// The files and settings from which credentials are read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -61,6 +61,12 @@ impl Credentials {
     /// Whether no credentials are set.
     pub fn is_empty(&self) -> bool {
         self.secret.is_none() && self.token.is_none() && self.certificates.is_none()
+    }
+
+    /// Returns the options of a client that presents these credentials.
+    pub fn into_options(self) -> ClientOptions {
+        let Self { secret, token, certificates, node_names } = self;
+        ClientOptions { secret, token, certificates, node_names, ..ClientOptions::default() }
     }
 }
 
@@ -290,16 +296,12 @@ fn line<T: FromStr<Err = Error>>(file: Option<&Path>, name: &str) -> Result<Opti
 
 fn read(path: &Path) -> Result<String, Failure> {
     let shown = path.display();
-    let mut bytes = Vec::new();
-    let read = std::fs::File::open(path)
-        .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
-    if read.map_err(|error| Failure::file(format!("reading {shown}"), &error))? as u64
-        > FILE_BYTES_MAX
-    {
-        return Err(Failure::config(format!(
-            "{shown} has more than {FILE_BYTES_MAX} bytes; give the file with the credential"
-        )));
-    }
+    let bytes = read_small(path).map_err(|error| match error.kind() {
+        io::ErrorKind::FileTooLarge => Failure::config(format!(
+            "{shown} has more than {SMALL_BYTES_MAX} bytes; give the file with the credential"
+        )),
+        _ => Failure::file(format!("reading {shown}"), &error),
+    })?;
     // Comments around PEM blocks may be in any encoding.
     Ok(text::decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned()))
 }

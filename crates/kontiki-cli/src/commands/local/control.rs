@@ -176,7 +176,7 @@ impl Lock {
     /// that was killed, which stop by themselves.
     pub async fn take(layout: &Layout) -> Result<Self, Failure> {
         let path = layout.supervisor_file();
-        let failed = |error| Failure::file(format!("locking {}", path.display()), &error);
+        let failed = Failure::on_path("locking", &path);
         let file =
             File::options().create(true).append(true).mode(0o600).open(&path).map_err(failed)?;
 

@@ -102,7 +102,7 @@ impl Layout {
 
         let written =
             std::fs::create_dir_all(dir).and_then(|()| std::fs::write(dir.join(SETTINGS), text));
-        written.map_err(|error| Failure::file(format!("creating {}", dir.display()), &error))?;
+        written.map_err(Failure::on_path("creating", dir))?;
         Ok(layout)
     }
 
@@ -179,8 +179,7 @@ impl Layout {
         if !is_retired {
             return remove(&path);
         }
-        std::fs::write(&path, "")
-            .map_err(|error| Failure::file(format!("creating {}", path.display()), &error))
+        std::fs::write(&path, "").map_err(Failure::on_path("creating", &path))
     }
 
     /// Records a new node, and returns its number. Numbers are not used twice, so that they match

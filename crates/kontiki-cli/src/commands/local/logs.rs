@@ -38,7 +38,7 @@ pub fn last_lines(path: &Path, count: usize) -> String {
 
 /// Prints the last lines of a file, and then all that is appended to it.
 pub async fn follow(path: &Path) -> Result<(), Stop> {
-    let failed = |error| Failure::file(format!("reading {}", path.display()), &error);
+    let failed = Failure::on_path("reading", path);
     let mut file = File::open(path).map_err(failed)?;
     let mut unprinted = tail(&mut file, 100).map_err(failed)?.into_bytes();
 

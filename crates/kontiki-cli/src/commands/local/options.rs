@@ -67,13 +67,11 @@ impl Options {
     pub fn save(&self, layout: &Layout) -> Result<(), Failure> {
         let path = layout.options_file();
         let draft = path.with_extension(format!("{}.new", std::process::id()));
-        let save = || {
+        let save = || -> io::Result<()> {
             std::fs::write(&draft, serde_json::to_vec_pretty(self)?)?;
             std::fs::rename(&draft, &path)
         };
-        save().map_err(|error: io::Error| {
-            Failure::file(format!("writing {}", path.display()), &error)
-        })
+        save().map_err(Failure::on_path("writing", &path))
     }
 
     /// Returns these options, changed as `up` or `run` asks. `common` is what was typed after `--`.

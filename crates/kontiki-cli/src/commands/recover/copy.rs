@@ -108,7 +108,7 @@ pub fn read_around_errors(path: &Path) -> Result<Vec<u8>, Failure> {
 
     let read =
         fs::read(path).or_else(|error| if is_bad_page(&error) { by_pages() } else { Err(error) });
-    read.map_err(|error| Failure::file(format!("reading {}", path.display()), &error))
+    read.map_err(Failure::on_path("reading", path))
 }
 
 /// Removes a copy, if it exists.

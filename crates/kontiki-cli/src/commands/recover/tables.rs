@@ -39,8 +39,7 @@ pub struct Tables {
 impl Tables {
     /// Checks every block of the database in `folder`. Changes nothing.
     pub fn scan(folder: &Path) -> Result<Self, Failure> {
-        let names = names(folder)
-            .map_err(|error| Failure::file(format!("listing {}", folder.display()), &error))?;
+        let names = names(folder).map_err(Failure::on_path("listing", folder))?;
         let present: BTreeSet<u64> =
             names.iter().filter_map(|name| name.strip_suffix(".sst")?.parse().ok()).collect();
         let manifest = match manifest_name(folder, &names) {
