@@ -129,6 +129,19 @@ pub(crate) fn table(headings: &[&str], rows: Html) -> Html {
     }
 }
 
+/// A [`table`], or a sentence if there are no rows.
+pub(crate) fn table_or(
+    if_empty: &str,
+    headings: &[&str],
+    rows: impl IntoIterator<Item = Html>,
+) -> Html {
+    let rows = Vec::from_iter(rows);
+    if rows.is_empty() {
+        return empty(if_empty);
+    }
+    table(headings, html! { @for row in &rows { (row) } })
+}
+
 pub(crate) fn pill(tone: Tone, word: &str) -> Html {
     html! { span class={ "pill " (tone.class()) } { (word) } }
 }
@@ -197,6 +210,12 @@ pub(crate) fn preview(value: &[u8], bytes_max: usize) -> Html {
 /// Names the namespace in a heading, if the query has chosen one.
 pub(crate) fn namespace(query: &Query) -> Html {
     html! { @if let Some(name) = &query.namespace { small { "namespace " (name) } } }
+}
+
+/// The field of a form that chooses the namespace.
+pub(crate) fn namespace_field(query: &Query) -> Html {
+    let name = query.namespace.as_ref();
+    html! { label { "Namespace" input name="namespace" value=[name] spellcheck="false"; } }
 }
 
 pub(crate) fn more(link: &Link, label: &str) -> Html {

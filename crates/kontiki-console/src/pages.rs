@@ -125,6 +125,13 @@ enum PageContent {
     },
 }
 
+impl PageContent {
+    /// Says, below the head of a page, that its subject does not exist.
+    fn missing(head: Html, title: &str, detail: &str) -> Self {
+        Self::Missing(html! { (head) (layout::notice(Tone::Note, title, detail)) })
+    }
+}
+
 async fn answer(client: &Client, shows_keys: bool, query: &Query) -> Result<PageContent, Error> {
     let survey = || Health::survey(client, shows_keys);
     Ok(PageContent::Page(match query.page.as_str() {

@@ -99,7 +99,7 @@ impl Query {
     /// Returns a link to a page in the same namespace.
     pub(crate) fn link(&self, page: &str) -> Link {
         match &self.namespace {
-            Some(name) => Link::to(page).with("namespace", name.as_bytes()),
+            Some(name) => Link::to(page).with("namespace", name),
             None => Link::to(page),
         }
     }
@@ -116,13 +116,11 @@ impl Query {
 
     /// Returns a link to the first page of the same rows of a table.
     pub(crate) fn link_to_rows(&self) -> Link {
-        let order = self.is_descending.then_some("descending");
-        let parameters =
-            [("index", self.index.as_deref()), ("find", self.find.as_deref()), ("order", order)];
-        let table = self.link("table").with("key", &self.key);
-        parameters.into_iter().fold(table, |link, (name, value)| {
-            link.with(name, value.unwrap_or_default().as_bytes())
-        })
+        self.link("table")
+            .with("key", &self.key)
+            .with("index", self.index.as_deref().unwrap_or_default())
+            .with("find", self.find.as_deref().unwrap_or_default())
+            .with("order", if self.is_descending { "descending" } else { "" })
     }
 }
 
@@ -155,7 +153,8 @@ impl Link {
         Self(format!("?page={page}"))
     }
 
-    pub(crate) fn with(self, name: &str, value: &[u8]) -> Self {
+    pub(crate) fn with(self, name: &str, value: impl AsRef<[u8]>) -> Self {
+        let value = value.as_ref();
         if value.is_empty() {
             self
         } else {
@@ -170,7 +169,7 @@ impl Link {
             Some(time) => time.strftime("%F %T%.f").to_string(),
             None => at.to_string(),
         };
-        self.with("at", typed.as_bytes())
+        self.with("at", typed)
     }
 }
 

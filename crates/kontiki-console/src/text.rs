@@ -160,13 +160,17 @@ pub(crate) fn time(ms: u64) -> String {
     at.unwrap_or(jiff::Timestamp::MAX).strftime("%F %T").to_string()
 }
 
+pub(crate) fn time_or_dash(ms: Option<u64>) -> String {
+    ms.map_or_else(|| "–".to_owned(), time)
+}
+
 pub(crate) fn is_time(version: Version) -> bool {
     version.ms() >= YEAR_2001_MS
 }
 
 /// Formats the time at which a version was written, if the version is a timestamp.
 pub(crate) fn time_of(version: Version) -> String {
-    if is_time(version) { time(version.ms()) } else { "–".to_owned() }
+    time_or_dash(is_time(version).then(|| version.ms()))
 }
 
 /// Formats a version within a sentence, as a time if it is one.

@@ -27,8 +27,8 @@ pub(super) async fn page(client: &Client, query: &Query) -> Result<Html, Error> 
         rows.push_front(row);
     }
 
-    let cells = html! {
-        @for row in rows.iter().take(ROWS_MAX) {
+    let cells = rows.iter().take(ROWS_MAX).map(|row| {
+        html! {
             tr {
                 td.number.muted { (row.number) }
                 td { (text::time(row.at_ms)) }
@@ -36,20 +36,14 @@ pub(super) async fn page(client: &Client, query: &Query) -> Result<Html, Error> 
                 td.wide { (row.change) }
             }
         }
-    };
+    });
 
     Ok(html! {
         h1 { "Audit" small { "changes to users, namespaces, access and membership" } }
-        @if rows.is_empty() {
-            (layout::empty("Nothing has been recorded."))
-        } @else {
-            (layout::table(&[">Row", "Time", "User", "Change"], cells))
-        }
+        (layout::table_or("Nothing has been recorded.", &[">Row", "Time", "User", "Change"], cells))
         @if let Some(older) = rows.get(ROWS_MAX) {
-            (layout::more(
-                &query.link("audit").with("before", (older.number + 1).to_string().as_bytes()),
-                "Older rows",
-            ))
+            @let before = (older.number + 1).to_string();
+            (layout::more(&query.link("audit").with("before", before), "Older rows"))
         }
     })
 }

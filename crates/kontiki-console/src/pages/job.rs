@@ -97,7 +97,7 @@ impl Progress {
 /// Links to a page about a job in the queue of the query.
 pub(super) fn link(query: &Query, page: &str, order_key: &[u8], number: u128) -> Link {
     let link = query.link(page).with("key", &query.key).with("order_key", order_key);
-    link.with("job", number.to_string().as_bytes())
+    link.with("job", number.to_string())
 }
 
 /// Says what a job waits for, or whether others wait for it.
@@ -156,8 +156,7 @@ pub(super) async fn page(client: &Client, query: &Query) -> Result<PageContent, 
 
     let Some(listed) = listed else {
         let detail = "It has been completed or cancelled, or never existed.";
-        let notice = layout::notice(Tone::Note, "The queue does not have this job", detail);
-        return Ok(PageContent::Missing(html! { (head) (notice) }));
+        return Ok(PageContent::missing(head, "The queue does not have this job", detail));
     };
     let job = &listed.job;
     if query.page == "body" {

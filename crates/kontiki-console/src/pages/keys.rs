@@ -41,23 +41,18 @@ pub(super) async fn page(client: &Client, query: &Query) -> Result<Html, Error> 
     let may_be_deleted = !query.key.is_empty()
         && !is_listed
         && (listing.entries.is_empty() || !query.key.ends_with(b"/"));
+    let rows = listing.entries.iter().map(|entry| row(query, entry));
+    let if_empty = match listing.next {
+        Some(_) => "The search has found no key so far. It continues on the next page.",
+        None if query.from.is_empty() => "There are no keys here.",
+        None => "There are no more keys.",
+    };
     Ok(html! {
         h1 { "Keys" @if let Some(at) = query.at { small { "as of " (text::moment(at)) } } }
         (form(query))
         @if is_stale { (stale_notice(listing.age_ms)) }
         (path(query))
-        @if !listing.entries.is_empty() {
-            (layout::table(
-                &["Key", "Written", ">Version"],
-                html! { @for entry in &listing.entries { (row(query, entry)) } },
-            ))
-        } @else if listing.next.is_some() {
-            (layout::empty("The search has found no key so far. It continues on the next page."))
-        } @else if query.from.is_empty() {
-            (layout::empty("There are no keys here."))
-        } @else {
-            (layout::empty("There are no more keys."))
-        }
+        (layout::table_or(if_empty, &["Key", "Written", ">Version"], rows))
         @if let Some(next) = &listing.next {
             (layout::more(
                 &query.link_to_key("keys", &query.key).with("from", &next[query.key.len()..]),
@@ -110,11 +105,7 @@ pub(super) fn form(query: &Query) -> Html {
                 input name="typed" value=(key::escape(&query.key)) placeholder="user/ or \\x00\\xff"
                     spellcheck="false";
             }
-            label {
-                "Namespace" input name="namespace" value=[
-                    query.namespace.as_ref()
-                ] spellcheck="false";
-            }
+            (layout::namespace_field(query))
             label {
                 "As of (UTC)"
                 input name="at" value=[query.at_typed.as_ref()] placeholder="16:53, 5m or a version"
@@ -167,27 +158,17 @@ pub(super) async fn readable(client: &Client) -> Option<Html> {
 
     let rows = html! {
         @for (name, prefix) in &places {
+            @let link = |page| Link::to(page).with("namespace", name).with("key", prefix);
             tr {
                 td { (name) }
                 td.wide {
-                    a.folder href=(
-                        Link::to("keys").with("namespace", name.as_bytes()).with("key", prefix)
-                    ) {
+                    a.folder href=(link("keys")) {
                         @if prefix.is_empty() { "All keys" } @else { (layout::key(prefix)) }
                     }
                 }
-                @for (page, title) in [
-                    ("tables", "Tables"), ("queues", "Queues"), ("locks", "Locks")
-                ] {
-                    td {
-                        a
-                            href=(
-                                Link::to(page)
-                                    .with("namespace", name.as_bytes())
-                                    .with("key", prefix)
-                            ) { (title) }
-                    }
-                }
+                td { a href=(link("tables")) { "Tables" } }
+                td { a href=(link("queues")) { "Queues" } }
+                td { a href=(link("locks")) { "Locks" } }
             }
         }
     };

@@ -5,7 +5,7 @@ use kontiki_types::lease::{Listing, page_of};
 use maud::{Html, html};
 
 use super::PageContent;
-use crate::layout::{self, Tone};
+use crate::layout;
 use crate::query::Query;
 use crate::text;
 
@@ -19,11 +19,11 @@ pub(super) async fn list(client: &Client, query: &Query) -> Result<Html, Error> 
     leases.retain(|lease| lease.ttl_ms > 0);
 
     let next = leases.get(ROWS_MAX).map(|lease| lease.id.0).or(after);
-    let rows = html! {
-        @for lease in leases.iter().take(ROWS_MAX) {
+    let rows = leases.iter().take(ROWS_MAX).map(|lease| {
+        html! {
             tr {
                 td {
-                    a href=(query.link("lease").with("lease", lease.id.to_string().as_bytes())) {
+                    a href=(query.link("lease").with("lease", lease.id.to_string())) {
                         code { (lease.id) }
                     }
                 }
@@ -33,19 +33,13 @@ pub(super) async fn list(client: &Client, query: &Query) -> Result<Html, Error> 
                 td.number { (text::duration(lease.left_ms)) }
             }
         }
-    };
+    });
+    let headings = ["Lease", "Home key", ">Keys", ">TTL", ">Time left"];
     Ok(html! {
         h1 { "Leases" (layout::namespace(query)) }
-        @if leases.is_empty() {
-            (layout::empty("There are no leases that you may see."))
-        } @else {
-            (layout::table(&["Lease", "Home key", ">Keys", ">TTL", ">Time left"], rows))
-        }
+        (layout::table_or("There are no leases that you may see.", &headings, rows))
         @if let Some(next) = next {
-            (layout::more(
-                &query.link("leases").with("lease", format!("{next:x}").as_bytes()),
-                "Next page",
-            ))
+            (layout::more(&query.link("leases").with("lease", format!("{next:x}")), "Next page"))
         }
     })
 }
@@ -53,9 +47,7 @@ pub(super) async fn list(client: &Client, query: &Query) -> Result<Html, Error> 
 pub(super) async fn one(client: &Client, query: &Query) -> Result<PageContent, Error> {
     let head = html! { h1 { "Lease " (query.lease) (layout::namespace(query)) } };
     let Some(lease) = client.lease_status(query.lease).await? else {
-        return Ok(PageContent::Missing(html! {
-            (head) (layout::notice(Tone::Note, "The lease has ended, or never existed", ""))
-        }));
+        return Ok(PageContent::missing(head, "The lease has ended, or never existed", ""));
     };
     let shown = &lease.keys[..lease.keys.len().min(ROWS_MAX)];
     let rows = html! {

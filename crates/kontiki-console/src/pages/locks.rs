@@ -16,8 +16,8 @@ const ENTRIES_MAX: usize = 100;
 pub(super) async fn list(client: &Client, query: &Query) -> Result<Html, Error> {
     let after = Some(&query.from[..]).filter(|from| !from.is_empty());
     let page = inspect::locks(client, &query.key, after, NAMES_MAX).await?;
-    let rows = html! {
-        @for lock in &page.locks {
+    let rows = page.locks.iter().map(|lock| {
+        html! {
             tr {
                 td {
                     a href=(query.link("lock").with("key", &lock.name)) {
@@ -28,15 +28,12 @@ pub(super) async fn list(client: &Client, query: &Query) -> Result<Html, Error> 
                 td.number { (lock.waiters) }
             }
         }
-    };
+    });
+    let headings = ["Name", "Holder", ">Age", ">Fencing token", ">Waiting"];
     Ok(html! {
         h1 { "Locks and elections" }
         (names::form(query))
-        @if page.locks.is_empty() {
-            (layout::empty("No lock that you may see is held."))
-        } @else {
-            (layout::table(&["Name", "Holder", ">Age", ">Fencing token", ">Waiting"], rows))
-        }
+        (layout::table_or("No lock that you may see is held.", &headings, rows))
         (names::next_page(query, page.next.as_ref()))
     })
 }
@@ -46,9 +43,7 @@ pub(super) async fn one(client: &Client, query: &Query) -> Result<PageContent, E
     let entries: Vec<LockEntry> = entries.try_collect().await?;
     let heading = names::heading(query, "Lock");
     if entries.is_empty() {
-        return Ok(PageContent::Missing(
-            html! { (heading) (layout::notice(Tone::Note, "Nobody holds this lock", "")) },
-        ));
+        return Ok(PageContent::missing(heading, "Nobody holds this lock", ""));
     }
 
     let rows = html! {

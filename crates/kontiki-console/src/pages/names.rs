@@ -35,20 +35,14 @@ impl Names {
     }
 
     /// Renders the list of a page, which has one of `rows` for each name.
-    pub(super) fn render(&self, query: &Query, headings: &[&str], rows: Html) -> Html {
+    pub(super) fn render(&self, query: &Query, headings: &[&str], rows: Vec<Html>) -> Html {
         let detail = "The namespace has too many other keys to read them all now. Enter the start \
                       of a name to search fewer.";
+        let none = format!("No {} were found among the keys that you may read.", query.page);
         html! {
             (form(query))
             @if !self.is_complete { (layout::incomplete(detail)) }
-            @if self.names.is_empty() {
-                (layout::empty(&format!(
-                    "No {} were found among the keys that you may read.",
-                    query.page
-                )))
-            } @else {
-                (layout::table(headings, rows))
-            }
+            (layout::table_or(&none, headings, rows))
             (next_page(query, self.names.last().filter(|_| self.has_more)))
         }
     }
@@ -63,11 +57,7 @@ pub(super) fn form(query: &Query) -> Html {
                     key::escape(&query.key)
                 ) spellcheck="false";
             }
-            label {
-                "Namespace" input name="namespace" value=[
-                    query.namespace.as_ref()
-                ] spellcheck="false";
-            }
+            (layout::namespace_field(query))
             button { "Show" }
         }
     }

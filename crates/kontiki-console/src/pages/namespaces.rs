@@ -117,7 +117,7 @@ fn row(namespace: &Namespace, usage: Option<Usage>, shows_keys: bool) -> Html {
         tr {
             th {
                 @if shows_keys && namespace.gone_at_ms.is_none() {
-                    a href=(Link::to("keys").with("namespace", namespace.name.as_bytes())) {
+                    a href=(Link::to("keys").with("namespace", &namespace.name)) {
                         (namespace.name)
                     }
                 } @else {

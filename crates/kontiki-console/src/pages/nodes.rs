@@ -18,14 +18,7 @@ pub(super) fn page(health: &Health) -> Html {
                 td.number { (status.known_level) }
                 td { (status.access.mode) }
                 td { (if status.access.has_tls { "yes" } else { "no" }) }
-                td {
-                    (
-                        status
-                            .access
-                            .certificate_expires_ms
-                            .map_or_else(|| "–".to_owned(), text::time)
-                    )
-                }
+                td { (text::time_or_dash(status.access.certificate_expires_ms)) }
             }
         }
     };

@@ -61,7 +61,7 @@ fn row(health: &Health, partition: &Partition, shows_keys: bool) -> Html {
             }
             td.muted {
                 @if partition.finding.is_some() { (layout::pill(Tone::Warning, "failed")) " " }
-                (partition.checked_ms.map_or_else(|| "–".to_owned(), text::time))
+                (text::time_or_dash(partition.checked_ms))
             }
             td.muted { (partition.boundary.map_or("–", BoundaryReason::name)) }
             @if shows_keys {

@@ -32,11 +32,8 @@ pub(super) async fn list(client: &Client, query: &Query) -> Result<Html, Error> 
     let found = Names::find(client, query, Kind::Queue).await?;
     let reads: Vec<_> = found.names.iter().map(|name| count(client, name)).collect();
     let counts = join_all(reads).await;
-    let rows = html! {
-        @for (name, stats) in found.names.iter().zip(&counts) {
-            (summary(query, name, stats.as_ref()))
-        }
-    };
+    let counted = found.names.iter().zip(&counts);
+    let rows = counted.map(|(name, stats)| summary(query, name, stats.as_ref())).collect();
     let headings = ["Queue", ">Due", ">Delayed", ">Running", ">Dead", ">Oldest due"];
     Ok(html! {
         h1 { "Queues" }
@@ -74,9 +71,7 @@ fn summary(query: &Query, name: &[u8], stats: Option<&QueueStats>) -> Html {
 pub(super) async fn one(client: &Client, query: &Query) -> Result<PageContent, Error> {
     let heading = names::heading(query, "Queue");
     if !queue_exists(client, &query.key).await? {
-        return Ok(PageContent::Missing(
-            html! { (heading) (layout::notice(Tone::Note, "There is no such queue", "")) },
-        ));
+        return Ok(PageContent::missing(heading, "There is no such queue", ""));
     }
 
     let queue = Queue::new(client, &query.key);
@@ -95,15 +90,12 @@ pub(super) async fn one(client: &Client, query: &Query) -> Result<PageContent, E
     let has_more = jobs.len() > JOBS_MAX;
     jobs.truncate(JOBS_MAX);
     let blockers = blockers(&queue, &jobs).await?;
-    let rows = html! {
-        @for listed in &jobs {
-            @let blocker = blockers.get(&listed.job.order_key).copied().flatten();
-            (row(query, listed, job::reason(query, listed, blocker, progress)))
-        }
-    };
+    let rows = jobs.iter().map(|listed| {
+        let blocker = blockers.get(&listed.job.order_key).copied().flatten();
+        row(query, listed, job::reason(query, listed, blocker, progress))
+    });
 
-    let link =
-        |tab: &Tab| query.link("queue").with("key", &query.key).with("state", tab.name.as_bytes());
+    let link = |tab: &Tab| query.link("queue").with("key", &query.key).with("state", tab.name);
     let headings = ["Job", "Status", "Order key", tab.time, ">Failures", "Body, and last error"];
     Ok(PageContent::Page(html! {
         (heading)
@@ -125,15 +117,11 @@ pub(super) async fn one(client: &Client, query: &Query) -> Result<PageContent, E
             ))
         }
         h2 { (tab.title) " jobs" }
-        @if jobs.is_empty() {
-            (layout::empty(&format!("There are no {} jobs here.", tab.name)))
-        } @else {
-            (layout::table(&headings, rows))
-            @if tab.state == JobState::Dead {
-                p.muted {
-                    code { "kontiki queue retry" }
-                    " runs a dead job again, and " code { "kontiki queue cancel" } " removes it."
-                }
+        (layout::table_or(&format!("There are no {} jobs here.", tab.name), &headings, rows))
+        @if tab.state == JobState::Dead && !jobs.is_empty() {
+            p.muted {
+                code { "kontiki queue retry" }
+                " runs a dead job again, and " code { "kontiki queue cancel" } " removes it."
             }
         }
         @if let Some(last) = jobs.last().filter(|_| has_more) {
@@ -191,16 +179,16 @@ fn row(query: &Query, listed: &ListedJob, reason: Html) -> Html {
 }
 
 fn schedule_row(schedule: &ListedSchedule) -> Html {
-    let time = |time| text::time(clock::ms_of(time));
+    let next_ms = clock::ms_of(schedule.next);
     html! {
         tr {
             td.wide { (layout::key(schedule.name.as_bytes())) }
             td { code { (schedule.cron) } }
             td { (schedule.zone) }
-            td.muted { (schedule.last.map_or_else(|| "–".to_owned(), time)) }
+            td.muted { (text::time_or_dash(schedule.last.map(clock::ms_of))) }
             td {
-                (time(schedule.next))
-                @if clock::ms_of(schedule.next) + TICK_LATE_MS < clock::now_ms() {
+                (text::time(next_ms))
+                @if next_ms + TICK_LATE_MS < clock::now_ms() {
                     " " (layout::pill(Tone::Warning, "overdue"))
                 }
             }

@@ -35,8 +35,8 @@ pub(super) async fn page(client: &Client) -> Result<Html, Error> {
 
     all.sort_by_key(|(_, call)| Reverse(call.ended_ms));
     let now_ms = now_ms();
-    let rows = html! {
-        @for (node, call) in all.iter().take(ROWS_MAX) {
+    let rows = all.iter().take(ROWS_MAX).map(|(node, call)| {
+        html! {
             tr {
                 th { (node) }
                 td.number title=(text::time(call.ended_ms)) {
@@ -54,28 +54,14 @@ pub(super) async fn page(client: &Client) -> Result<Html, Error> {
                 td.wide { @for time in notable(call) { (described(time)) } }
             }
         }
-    };
+    });
 
+    let headings =
+        ["Node", ">Age", "Operation", "Partition", ">Duration", "Error", "Shares", "Stages"];
     Ok(html! {
         h1 { "Slow calls" small { "where their time went, newest first" } }
         @if !missing.is_empty() { (layout::incomplete(&missing.join(" "))) }
-        @if all.is_empty() {
-            (layout::empty(NOTHING))
-        } @else {
-            (layout::table(
-                &[
-                    "Node",
-                    ">Age",
-                    "Operation",
-                    "Partition",
-                    ">Duration",
-                    "Error",
-                    "Shares",
-                    "Stages",
-                ],
-                rows,
-            ))
-        }
+        (layout::table_or(NOTHING, &headings, rows))
         @if all.len() > ROWS_MAX {
             p.muted { "These are the newest " (ROWS_MAX) " of " (all.len()) " calls." }
         }

@@ -36,11 +36,7 @@ pub(super) async fn list(client: &Client, query: &Query) -> Result<Html, Error> 
     let rows = join_all(reads).await;
     Ok(html! {
         h1 { "Tables" }
-        (found.render(
-            query,
-            &["Table", ">Version", "Indexes"],
-            html! { @for row in &rows { (row) } },
-        ))
+        (found.render(query, &["Table", ">Version", "Indexes"], rows))
     })
 }
 
@@ -83,9 +79,7 @@ pub(super) async fn one(client: &Client, query: &Query) -> Result<PageContent, E
         try_join3(table.schema(), table.is_upgrading(), table.count(COUNTED_ROWS_MAX + 1)).await?;
     let heading = names::heading(query, "Table");
     if schema.is_none() && count == 0 {
-        return Ok(PageContent::Missing(
-            html! { (heading) (layout::notice(Tone::Note, "There is no such table", "")) },
-        ));
+        return Ok(PageContent::missing(heading, "There is no such table", ""));
     }
 
     // A mistake in the form is shown below it, where it can be corrected.

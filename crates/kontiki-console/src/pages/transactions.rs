@@ -25,8 +25,8 @@ pub(super) async fn page(client: &Client) -> Result<Html, Error> {
     }
 
     all.sort_by_key(|txn| Reverse(txn.age_ms));
-    let rows = html! {
-        @for txn in all.iter().take(ROWS_MAX) {
+    let rows = all.iter().take(ROWS_MAX).map(|txn| {
+        html! {
             tr {
                 td { code { (txn.id) } }
                 td { (txn.partition) }
@@ -43,21 +43,13 @@ pub(super) async fn page(client: &Client) -> Result<Html, Error> {
                 }
             }
         }
-    };
+    });
 
+    let headings = ["Transaction", "Partition", "State", ">Locks", ">Age", "Anchor"];
     Ok(html! {
         h1 { "Transactions" small { "over several partitions, oldest first" } }
         @if !missing.is_empty() { (layout::incomplete(&missing.join(" "))) }
-        @if all.is_empty() {
-            (layout::empty("No leader has reported a transaction in progress."))
-        } @else {
-            (
-                layout::table(
-                    &["Transaction", "Partition", "State", ">Locks", ">Age", "Anchor"],
-                    rows,
-                )
-            )
-        }
+        (layout::table_or("No leader has reported a transaction in progress.", &headings, rows))
         @if all.len() > ROWS_MAX {
             p.muted { "These are the oldest " (ROWS_MAX) " of " (all.len()) " rows." }
         }

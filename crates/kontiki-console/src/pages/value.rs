@@ -136,7 +136,7 @@ fn whole_key(query: &Query) -> Html {
             @if let Some(TableKey { table, part, tuple }) = TableKey::parse(&query.key) {
                 dt { "Table" }
                 dd {
-                    a href=(query.link("table").with("key", table.as_bytes())) {
+                    a href=(query.link("table").with("key", table)) {
                         (layout::key(table.as_bytes()))
                     }
                     @match part {
@@ -167,11 +167,7 @@ fn facts(query: &Query, row: &Row, ttl: Option<Ttl>) -> Html {
                 Some(Ttl::Leased(id)) => {
                     div.card {
                         dt { "Expires with lease" }
-                        dd {
-                            a href=(
-                                query.link("lease").with("lease", id.to_string().as_bytes())
-                            ) { (id) }
-                        }
+                        dd { a href=(query.link("lease").with("lease", id.to_string())) { (id) } }
                     }
                 }
                 None if query.at.is_none() => { (layout::tile_if_known("Expires", None)) }
