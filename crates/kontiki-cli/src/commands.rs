@@ -57,7 +57,6 @@ use crate::failure::Failure;
 use crate::output::{Output, Stop};
 use crate::settings::{CredentialSources, Credentials};
 
-/// Runs the requested command.
 pub async fn run(args: HighArgs) -> Result<(), Stop> {
     let HighArgs { endpoints, credentials, namespace, encoding, timeout, .. } = args;
     let explain = Explain(args.explain.then_some(args.output));

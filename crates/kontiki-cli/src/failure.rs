@@ -44,7 +44,6 @@ pub enum Exit {
 /// Why a command did not do what was asked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// The exit code.
     pub exit: Exit,
     /// A one-word category for JSON output.
     pub kind: &'static str,
@@ -93,17 +92,14 @@ impl Failure {
         Self { exit: Exit::Usage, kind: "config", message: message.into() }
     }
 
-    /// Stopped by a signal.
     pub fn interrupted(message: impl Into<String>) -> Self {
         Self { exit: Exit::Interrupted, kind: "interrupted", message: message.into() }
     }
 
-    /// An internal error, which indicates a bug.
     pub fn internal(message: impl Into<String>) -> Self {
         Self { exit: Exit::Internal, kind: "internal", message: message.into() }
     }
 
-    /// Appends advice to the message.
     pub fn with_advice(mut self, advice: impl fmt::Display) -> Self {
         self.message = format!("{}; {advice}", self.message);
         self
@@ -130,7 +126,6 @@ impl Failure {
         self.signal().map_or(self.exit as u8, signals::exit_code)
     }
 
-    /// Formats the failure as one line of JSON.
     pub fn to_json(&self) -> String {
         let error = serde_json::json!({
             "kind": self.kind,

@@ -28,9 +28,7 @@ const CELL_CHARS_MAX: usize = 120;
 /// Where and how results are printed.
 #[derive(Clone, Copy, Debug)]
 pub struct Output {
-    /// Table or JSON.
     pub format: OutputFormat,
-    /// How bytes are shown.
     pub encoding: Encoding,
 }
 
@@ -43,7 +41,6 @@ pub enum Stop {
     Exited(u8),
     /// The command run by `lock` was killed by a signal.
     Signalled(Signal),
-    /// Anything else.
     Failed(Failure),
 }
 

@@ -14,12 +14,10 @@ use crate::text::unquoted;
 /// The limit of [`read_small`]: ten times an operating system's CA bundle.
 pub const SMALL_BYTES_MAX: u64 = 4 << 20;
 
-/// Returns the clap parser for path arguments.
 pub fn parser() -> impl TypedValueParser<Value = PathBuf> {
     OsStringValueParser::new().try_map(|typed| argument(&typed))
 }
 
-/// Parses a path argument.
 pub fn argument(typed: &OsStr) -> Result<PathBuf, String> {
     if typed.is_empty() {
         return Err("it is empty; give a path".to_owned());

@@ -65,9 +65,7 @@ const RULES_AGE_HEARTBEATS_MIN: u64 = 50;
 /// The merged settings of one node.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ServerSettings {
-    /// The data directory.
     pub data: PathBuf,
-    /// This node's id.
     pub node_id: NodeId,
     /// Whether the user has set the node id. Otherwise the node looks for its address in `members`.
     pub has_node_id: bool,
@@ -80,7 +78,6 @@ pub struct ServerSettings {
     /// Additional host names under which the web console is served. Each is stored with a port,
     /// which is ignored.
     pub console_hosts: Vec<String>,
-    /// The settings of the etcd-compatible API.
     pub etcd: EtcdOptions,
     /// The sources of the etcd port's own certificates.
     pub etcd_credentials: CredentialSources,
@@ -90,7 +87,6 @@ pub struct ServerSettings {
     pub is_list_plain: bool,
     /// The addresses of an existing cluster to join, if any.
     pub join: Vec<String>,
-    /// The node's zone.
     pub zone: String,
     /// The preferred zone for leaders, or empty.
     pub leader_zone: String,
@@ -134,9 +130,7 @@ pub struct ServerSettings {
     /// How long the node may take to leave its cluster after SIGTERM. With `None`, it stays a
     /// member.
     pub leave_timeout: Option<Duration>,
-    /// The settings for slow calls and traces.
     pub diagnostics: Diagnostics,
-    /// The settings for scheduled backups.
     pub backups: Backups,
     /// The log filter from the settings file.
     pub log: Option<String>,
@@ -150,10 +144,8 @@ pub struct ServerSettings {
     pub in_file: Vec<Mention>,
 }
 
-/// A memory budget.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Budget {
-    /// Its size.
     pub bytes: usize,
     /// A description of where the budget comes from, for the log.
     pub source: String,

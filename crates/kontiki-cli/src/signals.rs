@@ -54,7 +54,6 @@ struct Listener {
 /// A signal that has arrived.
 #[derive(Clone, Copy, Debug)]
 pub struct Received {
-    /// The signal.
     pub signal: Signal,
     /// Whether it is Ctrl-C or Ctrl-\, which the terminal has sent to the whole foreground process
     /// group.

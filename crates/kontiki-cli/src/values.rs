@@ -64,7 +64,6 @@ pub fn node(typed: &str) -> Result<NodeId, String> {
 /// How the user has named a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NodeName {
-    /// By its id.
     Id(NodeId),
     /// By its address, `HOST:PORT`.
     Address(String),

@@ -28,10 +28,8 @@ pub fn source(
     bases.into_iter().try_fold(from, |from, base| Ok(from.base(base.location()?)))
 }
 
-/// The arguments of `backup`.
 #[derive(Debug)]
 pub struct BackupTo {
-    /// The location to write the backup to.
     pub to: Location,
     /// For an incremental backup, the location of the earlier backup that it builds on.
     pub base: Option<Location>,
@@ -63,7 +61,6 @@ pub struct RestoreInto {
     pub from: kontiki_backup::Restore,
     /// Whether the backup is chosen by its time, so that the output must name it.
     pub is_chosen: bool,
-    /// The name of the new namespace.
     pub name: String,
     /// Whether to replace an existing namespace of that name.
     pub replace: bool,
@@ -76,7 +73,6 @@ pub struct RestorePrefix {
     pub from: kontiki_backup::Restore,
     /// Whether the backup is chosen by its time, so that the output must name it.
     pub is_chosen: bool,
-    /// The prefix.
     pub prefix: Bytes,
     /// The table, if only its keys under the prefix are restored.
     pub table: Option<String>,

@@ -41,119 +41,75 @@ const CLIENT_LOG: &str = "warn,openraft=error";
 /// The validated arguments of one invocation.
 #[derive(Debug)]
 pub struct HighArgs {
-    /// The node addresses to connect to.
     pub endpoints: Vec<String>,
     /// The client's credentials. Only the commands that need them load them.
     pub credentials: CredentialArgs,
-    /// The namespace, if one was named.
     pub namespace: Option<String>,
-    /// The output format.
     pub output: OutputFormat,
-    /// How keys and values are shown.
     pub encoding: Encoding,
-    /// The total timeout of one call.
     pub timeout: Duration,
     /// Whether to print where the command's calls spent their time.
     pub explain: bool,
-    /// The log filter.
     pub log: String,
-    /// The log format.
     pub log_format: LogFormat,
     /// What the command line itself contains.
     pub typed: Typed,
-    /// What to do.
     pub task: Task,
 }
 
-/// A command with its validated arguments.
+/// A command with its validated arguments. Its help, in `low`, says what it does.
 #[derive(Debug)]
 pub enum Task {
-    /// Run a node.
     Server(Box<ServerSettings>),
-    /// Run or change a cluster on this machine.
     Local(super::local::LocalArgs),
-    /// Print a new secret.
     Secret,
-    /// Show or change users.
     User(UserCommand),
-    /// Show or change whether the cluster enforces access control.
     Access(AccessCommand),
     /// Change a namespace, or list all namespaces if `None`.
     Namespace(Option<NamespaceChange>),
-    /// Import the data of an etcd cluster.
     Etcd(super::etcd::EtcdCommand),
-    /// Make certificate files.
     Cert(CertCommand),
-    /// Read one key.
     Get {
-        /// The key.
         key: Bytes,
-        /// Whether to print the value's bytes unchanged.
         raw: bool,
-        /// The consistency level of the read.
         level: ReadLevel,
     },
-    /// Set one key.
     Put {
         to: Guarded,
         value: Source,
         expiry: Expiry,
     },
-    /// Add to a counter.
     Add(Guarded, Increment),
-    /// Print the remaining TTL of a key.
     Ttl(Bytes),
-    /// Give a key a new TTL.
     Touch(Bytes, Duration),
-    /// Remove one key.
     Delete(Guarded),
-    /// Remove a range.
     DeleteRange {
-        /// The keys.
         span: KeySpan,
-        /// Whether to write even to part of an indexed table.
         force: bool,
     },
-    /// List rows.
     Scan(KeySpan, ScanArgs),
     /// Watch keys, and print each write to them.
     Watch {
-        /// The keys to watch, and how.
         options: WatchOptions,
-        /// Whether to omit values.
         keys_only: bool,
     },
     /// Run a command while holding the distributed lock with this name.
     Lock(Bytes, LockArgs),
-    /// List locks and elections.
     Locks(LocksArgs),
-    /// Read typed tables.
     Table(TableCommand),
-    /// Show or change queues.
     Queue(QueueCommand),
-    /// Show or revoke leases.
     Lease(LeaseCommand),
-    /// Import rows from a file.
     Import(Import),
-    /// Write rows to a file.
     Export(Export),
-    /// Make a backup.
     Backup(BackupTo),
-    /// Check a backup.
     VerifyBackup(kontiki_backup::Restore),
     /// Check a backup, and compare it with the cluster.
     CompareBackup(kontiki_backup::Restore),
-    /// List the backups in a location.
     ListBackups(kontiki_backup::Location),
-    /// Create a new cluster from a backup.
     Restore(Restore),
-    /// Create a new namespace from a backup.
     RestoreInto(RestoreInto),
-    /// Bring back the keys under a prefix from a backup.
     RestorePrefix(RestorePrefix),
-    /// Create a new cluster from the surviving data directories of an old one.
     Recover(RecoverArgs),
-    /// Show the status of the nodes.
     Status,
     /// Check whether one node is ready.
     LocalStatus {
@@ -161,25 +117,18 @@ pub enum Task {
         /// it.
         has_endpoints: bool,
     },
-    /// List the slow calls of the nodes.
     Slow,
-    /// List the problems of the cluster.
     Doctor,
     Check(CheckArgs),
-    /// Show or change the partitions.
     Partition(PartitionTask),
     /// Serve the web console at this address.
     Console(std::net::SocketAddr),
-    /// List the transactions in progress.
     Transactions,
     Node(NodeCommand),
     /// Change the number of replicas, or show it if `None`.
     Replicas(Option<ReplicasChange>),
-    /// Transfer the leadership of a partition to another node.
     TransferLeader(TransferLeaderArgs),
-    /// Print a shell completion script.
     Completions(clap_complete::Shell),
-    /// Write the man pages to a directory.
     ManPages(PathBuf),
 }
 
@@ -200,7 +149,6 @@ pub struct Import {
     pub file: Option<PathBuf>,
     /// The program that has written the file, unless it has Kontiki's own format.
     pub from: Option<Foreign>,
-    /// The checkpoint file, if any.
     pub state: Option<PathBuf>,
     /// Whether to ignore the checkpoint and start over.
     pub restart: bool,
@@ -217,20 +165,15 @@ pub struct Import {
 /// What to export, and where to.
 #[derive(Debug)]
 pub struct Export {
-    /// The destination.
     pub target: Target,
-    /// The key range.
     pub span: KeySpan,
-    /// The consistency level of the read.
     pub level: ReadLevel,
 }
 
 /// When the key of a put expires.
 #[derive(Clone, Copy, Debug)]
 pub enum Expiry {
-    /// The key never expires.
     Never,
-    /// The key expires after this TTL.
     After(Duration),
     /// The key keeps the expiry that it had before the put.
     Kept,
@@ -266,7 +209,6 @@ impl Source {
 /// Where an export goes.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Target {
-    /// Standard output.
     Stdout,
     /// A file that must not exist yet.
     New(PathBuf),
@@ -286,9 +228,7 @@ pub struct KeySpan {
 /// A condition on the key of the write.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// The key does not exist.
     Absent,
-    /// The key exists.
     Exists,
     /// The key was last written at this version.
     Version(Version),

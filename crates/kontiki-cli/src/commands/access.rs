@@ -21,7 +21,6 @@ pub fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
-/// Runs an `access` subcommand.
 pub async fn run(client: &Client, output: Output, command: AccessCommand) -> Result<(), Stop> {
     let (mode, force, done) = match command {
         AccessCommand::Status => return status(client, output).await,
@@ -92,7 +91,6 @@ fn warn(node: NodeId, status: &AccessStatus, due_ms: Option<u64>) {
     }
 }
 
-/// Returns the access status of one node as JSON.
 pub fn status_json(status: &AccessStatus) -> Value {
     json!({
         "mode": status.mode.to_string(),

@@ -91,7 +91,6 @@ fn verified(
     output.print(output::table(&header, rows) + &format!("\n{newest} is whole{verdict}"), object)
 }
 
-/// Lists the backups in a location.
 pub async fn list(output: Output, location: Location) -> Result<(), Stop> {
     let listed = kontiki_backup::list(&location).await?;
     let has_histories =

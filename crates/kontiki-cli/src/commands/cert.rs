@@ -21,7 +21,6 @@ use crate::output::{Output, Stop};
 /// The default validity of a node's certificate.
 const NODE_VALID: Duration = Duration::from_hours(365 * 24);
 
-/// Prints a new secret.
 pub fn secret(output: Output) -> Result<(), Stop> {
     let secret = Secret::generate()?;
     output.print(secret.expose(), json!({ "secret": secret.expose() }))

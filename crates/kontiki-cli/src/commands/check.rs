@@ -68,7 +68,6 @@ async fn down_nodes(client: &Client) -> Vec<NodeId> {
     down.map(|(node, _)| node.id).collect()
 }
 
-/// The state of a running `check` command.
 struct Check<'a> {
     client: &'a Client,
     discard_diverged: bool,

@@ -328,7 +328,6 @@ pub fn with_descriptor(mut object: Value, descriptor: &Descriptor, encoding: Enc
     object
 }
 
-/// Returns the display name of a replica's role.
 fn role(role: Role) -> &'static str {
     match role {
         Role::Joining => "joining",

@@ -38,7 +38,6 @@ pub fn line(problem: &Problem) -> String {
     format!("kontiki: {}", show_text(problem.to_string()))
 }
 
-/// Converts a list of problems to JSON.
 pub fn to_json(problems: &[Problem]) -> Value {
     let one = |problem: &Problem| {
         json!({

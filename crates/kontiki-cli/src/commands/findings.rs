@@ -53,7 +53,6 @@ pub fn advice(partition: PartitionId, finding: &Finding) -> String {
     format!("{repair}; then run `kontiki check --partition {partition}`")
 }
 
-/// Converts a finding to JSON.
 pub fn to_json(finding: &Finding) -> Value {
     let listed = |replicas: &[Replica]| -> Value {
         replicas

@@ -125,7 +125,6 @@ fn differing(given: &Given, map: &PartitionMap, replicas: u32) -> Vec<String> {
     differing
 }
 
-/// Returns the cluster's split keys.
 fn split_keys(map: &PartitionMap) -> Vec<Bytes> {
     let starts = map.partitions.iter().filter_map(|held| key::split_internal(&held.range.start));
     let mut split_keys: Vec<_> = starts

@@ -52,7 +52,6 @@ enum Checked {
     Skip(Checkpoint),
 }
 
-/// The state of a running import.
 struct Progress {
     acknowledged: Checkpoint,
     state: Option<PathBuf>,
@@ -130,7 +129,6 @@ pub struct Opened {
     start: Checkpoint,
 }
 
-/// Opens the input.
 pub async fn open(import: Import, encoding: Encoding) -> Result<Opened, Failure> {
     let lines = match import.from {
         Some(Foreign::Etcd) => Lines::open_listing(import.file.as_deref()).await?,

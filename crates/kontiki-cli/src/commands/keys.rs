@@ -43,7 +43,6 @@ pub async fn get(
     }
 }
 
-/// Sets a key.
 pub async fn put(
     client: &Client,
     output: Output,
@@ -206,7 +205,6 @@ pub async fn delete(client: &Client, output: Output, to: Guarded) -> Result<(), 
     output.confirm(human, object)
 }
 
-/// Removes a range.
 pub async fn delete_range(
     client: &Client,
     output: Output,

@@ -8,7 +8,6 @@ use crate::failure::Failure;
 use crate::output::{self, Output, Stop};
 use crate::values::counted;
 
-/// Runs a `lease` subcommand.
 pub async fn run(client: &Client, output: Output, command: LeaseCommand) -> Result<(), Stop> {
     match command {
         LeaseCommand::List => {

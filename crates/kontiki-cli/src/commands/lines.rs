@@ -24,11 +24,8 @@ const STDIN: &str = "standard input";
 /// A row of the input, with the input position after it.
 #[derive(Debug)]
 pub struct InputRow {
-    /// The key.
     pub key: Bytes,
-    /// The value.
     pub value: Bytes,
-    /// The row's TTL.
     pub ttl_ms: Option<u64>,
     /// Whether the row asks to keep a key that exists.
     pub if_absent: bool,
@@ -36,7 +33,6 @@ pub struct InputRow {
     pub after: Checkpoint,
 }
 
-/// The input.
 pub struct Lines {
     name: String,
     /// The program that has written the input, unless it has Kontiki's own format.

@@ -18,7 +18,6 @@ use crate::failure::Failure;
 use crate::output::{Output, Stop};
 use crate::settings::{Credentials, LocalServer};
 
-/// The options of the command.
 pub struct Asked<'a> {
     /// The addresses from `--endpoints`, from its environment variable, or from its default.
     pub endpoints: &'a [String],

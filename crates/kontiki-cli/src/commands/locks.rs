@@ -14,7 +14,6 @@ use crate::values::show_ms;
 /// Each page lists all leases again.
 const PAGE_LOCKS: usize = 1000;
 
-/// Runs `locks`.
 pub async fn run(client: &Client, output: Output, asked: LocksArgs) -> Result<(), Stop> {
     match asked.name {
         Some(name) => show(client, output, &output.encoding.decode_key("name", &name)?).await,

@@ -18,7 +18,6 @@ use crate::log::say;
 use crate::output::{self, Output, Stop};
 use crate::values::NodeName;
 
-/// The polling interval while waiting.
 const POLL_EVERY: Duration = Duration::from_millis(200);
 /// The timeout of a call that only adds a note to a result.
 const NOTE_TIMEOUT: Duration = Duration::from_secs(1);

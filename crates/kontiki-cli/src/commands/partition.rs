@@ -23,7 +23,6 @@ const LEADERS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The polling interval while waiting for the new partitions' leaders.
 const POLL_EVERY: Duration = Duration::from_millis(10);
 
-/// Runs a `partition` subcommand.
 pub async fn run(client: &Client, output: Output, task: PartitionTask) -> Result<(), Stop> {
     match task {
         PartitionTask::List => cluster::partitions(client, output).await,

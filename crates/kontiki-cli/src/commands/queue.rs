@@ -67,7 +67,6 @@ impl<'q> Pages<'q> {
     }
 }
 
-/// Runs a `queue` subcommand.
 pub async fn run(client: &Client, output: Output, command: QueueCommand) -> Result<(), Stop> {
     let existing = async |typed: QueueName| Named::existing(client, output, &typed).await;
     match command {

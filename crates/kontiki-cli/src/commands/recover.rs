@@ -47,7 +47,6 @@ struct Found {
     losses: Vec<Loss>,
 }
 
-/// Runs `recover`.
 pub async fn run(output: Output, asked: RecoverArgs, has_credentials: bool) -> Result<(), Stop> {
     let place = TargetDir::claim(&asked.to, &asked.from)?;
     let sources = place.sources();

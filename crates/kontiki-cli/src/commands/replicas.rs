@@ -16,7 +16,6 @@ use crate::log::say;
 use crate::output::{self, Output, Stop};
 use crate::values::counted;
 
-/// The polling interval while waiting.
 const POLL_EVERY: Duration = Duration::from_millis(200);
 
 /// How far the partitions of the cluster, or of one namespace, are from their replication factors.

@@ -21,7 +21,6 @@ pub fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Converts a report to JSON.
 pub fn to_json(report: &CallReport) -> Value {
     let stage = |time: &StageTime| {
         json!({

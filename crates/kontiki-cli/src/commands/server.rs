@@ -231,7 +231,6 @@ async fn stop(
     })
 }
 
-/// Runs a node.
 pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
     raise_open_files();
     let mut signals = Signals::listen_for(&[Signal::SIGINT, Signal::SIGTERM]);

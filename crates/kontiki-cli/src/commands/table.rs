@@ -27,7 +27,6 @@ use crate::values::show_rows;
 const COUNTED_ROWS_MAX: u64 = 100_000;
 const READS_AT_ONCE: usize = 32;
 
-/// Runs a `table` subcommand.
 pub async fn run(client: &Client, output: Output, command: TableCommand) -> Result<(), Stop> {
     let output = Output { encoding: Encoding::Text, ..output };
     match command {

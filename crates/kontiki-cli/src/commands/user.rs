@@ -16,7 +16,6 @@ use crate::failure::Failure;
 use crate::log::say;
 use crate::output::{self, Output, Stop};
 
-/// Runs a `user` subcommand.
 pub async fn run(
     client: &Client,
     namespace: Option<&str>,

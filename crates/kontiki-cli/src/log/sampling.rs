@@ -22,7 +22,6 @@ pub const TRACES_PER_SECOND_MAX: u32 = 1000;
 
 /// The destination of traces, and the sampling ratio.
 pub struct Traces {
-    /// Receives the spans.
     pub tracer: SdkTracer,
     /// The share of the requests without a `traceparent` that are traced, from 0 to 1.
     pub ratio: f64,

@@ -12,7 +12,6 @@ use super::given::{Given, Source, Sources};
 use crate::failure::Failure;
 use crate::values::amounts;
 
-/// The shortest interval between backups.
 const EVERY_MIN: Duration = Duration::from_secs(1);
 
 /// How many backups are kept.

@@ -34,7 +34,6 @@ impl ContainerArgs {
         file
     }
 
-    /// Completes the merged settings.
     pub fn complete(&self, mut settings: ServerSettings) -> ServerSettings {
         self.keep_existing_data(&mut settings);
         if self.default_listen.is_some() && settings.advertise.is_none() {

@@ -43,7 +43,6 @@ pub struct CredentialSources {
 
 /// The credentials, read and checked.
 pub struct Credentials {
-    /// The cluster's secret.
     pub secret: Option<Secret>,
     /// A user's access token.
     pub token: Option<UserToken>,
@@ -58,7 +57,6 @@ impl Credentials {
     /// corresponding flag.
     pub const VARIABLES: [&str; 2] = ["KONTIKI_SECRET", "KONTIKI_TOKEN"];
 
-    /// Whether no credentials are set.
     pub fn is_empty(&self) -> bool {
         self.secret.is_none() && self.token.is_none() && self.certificates.is_none()
     }

@@ -30,7 +30,6 @@ pub struct Diagnostics {
 }
 
 impl Diagnostics {
-    /// Merges the flags with the settings file.
     pub fn merge(from: &Sources<'_>) -> Result<Self, Failure> {
         let otlp = from.read("otlp", collector)?;
         let trace_ratio = from.read("trace_ratio", ratio)?;

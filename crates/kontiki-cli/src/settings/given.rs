@@ -14,9 +14,7 @@ use crate::values::{addresses, amounts};
 /// The source of a setting, in ascending order of precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Source {
-    /// In the settings file.
     File,
-    /// In a variable.
     Environment,
     /// On the command line.
     Typed,
@@ -27,9 +25,7 @@ pub enum Source {
 pub struct Given {
     /// Its name, as in the settings file.
     pub name: &'static str,
-    /// Where it is from.
     pub source: Source,
-    /// Its value.
     pub lines: SettingList,
     /// The name of the settings file.
     file: String,
@@ -46,7 +42,6 @@ impl fmt::Display for Given {
 }
 
 impl Given {
-    /// Returns the value as one string.
     pub fn line(&self) -> String {
         self.lines.line()
     }
@@ -71,7 +66,6 @@ impl Given {
 /// counts as unset, because Compose, systemd and CI systems pass absent settings that way.
 /// `args::empty` refuses it where that would do harm.
 pub struct Sources<'a> {
-    /// The settings file.
     pub file: &'a Path,
     given: BTreeMap<&'static str, Option<Given>>,
 }

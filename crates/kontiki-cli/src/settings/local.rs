@@ -13,7 +13,6 @@ use crate::values::addresses::{self, PORT};
 /// here.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct LocalServer {
-    /// The address to connect to.
     pub address: Option<String>,
     /// The address that the server advertises, which its certificate names.
     pub advertise: Option<String>,

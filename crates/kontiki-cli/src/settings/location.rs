@@ -15,7 +15,6 @@ use crate::text::bare;
 /// A location as it was typed.
 #[derive(Clone)]
 pub enum TypedLocation {
-    /// A local path.
     Path(PathBuf),
     /// A URL that has not been checked yet. It is checked outside clap, because clap's errors quote
     /// the rejected value, and a URL may contain a credential.
@@ -32,7 +31,6 @@ impl fmt::Debug for TypedLocation {
 }
 
 impl TypedLocation {
-    /// Returns the clap parser for locations.
     pub fn parser() -> impl TypedValueParser<Value = Self> {
         OsStringValueParser::new().try_map(|typed| {
             Self::url(&typed).map_or_else(|| paths::argument(&typed).map(Self::Path), Ok)

@@ -17,7 +17,6 @@ const RATIO: f64 = 0.01;
 /// The default timeout of one export.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The settings of the export of traces.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TraceExport {
     /// The collector's `HOST:PORT`, unless the variables name it.

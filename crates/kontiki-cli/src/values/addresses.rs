@@ -47,7 +47,6 @@ pub fn on_loopback(listen: &str) -> Option<String> {
     }
 }
 
-/// The port of an address.
 pub fn port_of(address: &str) -> Option<u16> {
     address.rsplit_once(':')?.1.parse().ok()
 }

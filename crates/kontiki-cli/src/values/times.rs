@@ -11,7 +11,6 @@ use crate::text::bare;
 /// The value of `--at`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum At {
-    /// A point in time.
     Time(SystemTime),
     /// The name of a backup.
     Name(String),

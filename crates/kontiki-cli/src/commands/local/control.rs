@@ -43,15 +43,12 @@ pub enum Request {
     State,
     /// Start a node, with another program if one is named.
     Start(u8, Option<PathBuf>),
-    /// Kill a node.
     Kill(u8),
     /// Stop a node cleanly.
     Stop(u8),
     /// Stop a node that is no member, and leave it out from now on.
     Retire(u8),
-    /// Pause a node.
     Pause(u8),
-    /// Resume a node.
     Resume(u8),
     /// Cut a node's links.
     Isolate(u8),
@@ -66,7 +63,6 @@ pub enum Request {
 /// The cluster after a request.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct State {
-    /// The console's address.
     pub console: SocketAddr,
     /// The current nodes, in order.
     pub nodes: Vec<NodeState>,
@@ -82,13 +78,10 @@ impl State {
 /// One node's process and faults.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct NodeState {
-    /// Its number.
     pub node: u8,
     /// Its process, if it runs.
     pub pid: Option<u32>,
-    /// Whether the process is paused.
     pub is_paused: bool,
-    /// The faults on its links.
     #[serde(flatten)]
     pub faults: Faults,
 }
@@ -251,7 +244,6 @@ impl Caller {
         self.0.try_read(&mut [0]).is_ok()
     }
 
-    /// Sends the answer.
     pub async fn answer(mut self, answer: &Answer) {
         // An error means that the command was interrupted.
         let _ = send(&mut self.0, answer).await;

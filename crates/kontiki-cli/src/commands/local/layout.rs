@@ -206,12 +206,10 @@ impl Layout {
         remove(&self.added_file(node))
     }
 
-    /// A node's gRPC address.
     pub fn grpc(&self, node: u8) -> SocketAddr {
         self.address(u16::from(node) - 1)
     }
 
-    /// A node's HTTP address.
     pub fn http(&self, node: u8) -> SocketAddr {
         self.address(HTTP_OFFSET + u16::from(node) - 1)
     }
@@ -230,12 +228,10 @@ impl Layout {
         self.all().into_iter().map(|node| self.grpc(node).to_string()).collect()
     }
 
-    /// A node's data directory.
     pub fn data(&self, node: u8) -> PathBuf {
         self.dir.join(format!("node-{node}"))
     }
 
-    /// A node's log file.
     pub fn log(&self, node: u8) -> PathBuf {
         self.dir.join(format!("node-{node}.log"))
     }
@@ -248,7 +244,6 @@ impl Layout {
         self.dir.join(format!("node-{node}.retired"))
     }
 
-    /// The file with the options of the nodes.
     pub fn options_file(&self) -> PathBuf {
         self.dir.join("options.json")
     }

@@ -31,7 +31,6 @@ pub fn stop_with_supervisor() {
 
 /// A node, which may or may not run.
 pub struct Node {
-    /// Its number.
     pub number: u8,
     /// The program that it runs, or ran last.
     pub program: PathBuf,
@@ -87,7 +86,6 @@ impl Node {
         if others.is_empty() { Vec::new() } else { vec!["--join".to_owned(), others.join(",")] }
     }
 
-    /// Starts the process.
     pub fn start(&mut self, program: PathBuf, options: &Options) -> io::Result<()> {
         let Self { layout, number, .. } = &*self;
         let given = options.of(*number);

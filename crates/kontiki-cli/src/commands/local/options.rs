@@ -25,7 +25,6 @@ const OWN_FLAGS: [(&[&str], &str); 6] = [
     (&["--cluster-name"], "leave it out"),
 ];
 
-/// The options of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Options {
@@ -39,7 +38,6 @@ pub struct Options {
 /// Options of `server`, as the user has typed them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerOptions {
-    /// The arguments.
     pub words: Vec<String>,
     /// The directory that relative paths in the arguments refer to.
     pub working_dir: PathBuf,
@@ -92,7 +90,6 @@ impl Options {
         options
     }
 
-    /// A node's options.
     pub fn of(&self, node: u8) -> &ServerOptions {
         self.own.get(&node).unwrap_or(&self.common)
     }

@@ -166,7 +166,6 @@ async fn pump(mut link: Link, mut from: ReadHalf<'_>, mut to: WriteHalf<'_>) -> 
 /// How one node reaches the others.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Route {
-    /// The relay's address.
     pub relay: SocketAddr,
     /// The gRPC addresses of all nodes.
     pub nodes: Vec<String>,

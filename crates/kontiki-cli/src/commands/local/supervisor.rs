@@ -27,7 +27,6 @@ use crate::log::say;
 /// How often the supervisor looks for nodes that have exited by themselves.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
-/// A supervisor.
 pub struct Supervisor {
     layout: Layout,
     /// One for each possible number, so that the nodes' routes stay valid when a node is added.

@@ -16,9 +16,7 @@ use crate::output::Stop;
 /// The exit status of a process.
 #[derive(Clone, Copy, Debug)]
 pub enum Ended {
-    /// The process exited with this code.
     Code(u8),
-    /// The process was killed by this signal.
     Signal(Signal),
     /// The process was killed by a real-time signal, which `nix` cannot represent. Holds the signal
     /// number if the system reveals it.
@@ -37,9 +35,7 @@ impl From<Ended> for Stop {
     }
 }
 
-/// A child process.
 pub struct Child {
-    /// Its id.
     pub pid: Pid,
     /// The exit status, once [`Child::reap`] has collected it.
     pub ended: Option<Ended>,
@@ -194,11 +190,8 @@ pub fn adopt_orphans() -> bool {
 /// A row of the system's process table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Process {
-    /// Its id.
     pub pid: Pid,
-    /// Its parent.
     pub parent: Pid,
-    /// Its process group.
     pub group: Pid,
 }
 

@@ -84,7 +84,6 @@ fn hash(key: &[u8]) -> u64 {
 }
 
 impl ImportGuard {
-    /// Creates the guard of one import.
     pub fn new(client: &Client, import: &Import, encoding: Encoding, is_resumed: bool) -> Self {
         Self {
             client: client.clone(),
