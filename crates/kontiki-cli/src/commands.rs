@@ -52,6 +52,7 @@ use kontiki_client::{Client, ClientOptions};
 use self::explain::Explain;
 use crate::args::access::CertCommand;
 use crate::args::etcd::EtcdCommand;
+use crate::args::low::StatusArgs;
 use crate::args::{HighArgs, LowArgs, Task};
 use crate::failure::Failure;
 use crate::output::{Output, Stop};
@@ -141,7 +142,7 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
         }
         Task::Recover(asked) => recover::run(output, asked, !credentials()?.is_empty()).await,
         Task::Status => cluster::status(&connect().await?, output).await,
-        Task::LocalStatus { has_endpoints } => {
+        Task::LocalStatus(StatusArgs { has_endpoints, .. }) => {
             let asked =
                 local_status::Asked { endpoints: &endpoints, has_endpoints, asks_for_tls, timeout };
             local_status::run(asked, credentials, output).await

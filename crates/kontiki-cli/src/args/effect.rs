@@ -89,7 +89,7 @@ fn obeyed(task: &Task) -> Vec<Options> {
 
         Task::CompareBackup(_)
         | Task::Status
-        | Task::LocalStatus { .. }
+        | Task::LocalStatus(_)
         | Task::Slow
         | Task::Doctor
         | Task::Check(_)

@@ -103,7 +103,7 @@ fn of_backups(to: Option<&Location>) -> Rule {
 fn of_client(args: &HighArgs, has: &dyn Fn(&[&str]) -> bool) -> Vec<Rule> {
     let task = &args.task;
     // A health check changes nothing, and runs with the variables of its server.
-    let connects = obeys(task, "endpoints") && !matches!(task, Task::LocalStatus { .. });
+    let connects = obeys(task, "endpoints") && !matches!(task, Task::LocalStatus(_));
     let has_token = has(&["token", "token_file"]);
     let has_secret = has(&["secret", "secret_file"]);
     let has_other_identity = has_secret || has(&["tls_cert", "config"]);

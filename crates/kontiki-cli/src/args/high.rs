@@ -17,7 +17,7 @@ use super::coordination::{LeaseCommand, LockArgs, WatchArgs};
 use super::copies::{BackupTo, Restore, RestoreInto, RestorePrefix, source};
 use super::low::{
     Command, DeleteArgs, ExportArgs, Foreign, ImportArgs, LowArgs, OutputFormat, PutArgs,
-    RecoverArgs, RestoreArgs, ScanArgs, TransferLeaderArgs, TxnCommand, Typed,
+    RecoverArgs, RestoreArgs, ScanArgs, StatusArgs, TransferLeaderArgs, TxnCommand, Typed,
 };
 use super::node::NodeCommand;
 use super::partition::PartitionTask;
@@ -112,11 +112,7 @@ pub enum Task {
     Recover(RecoverArgs),
     Status,
     /// Check whether one node is ready.
-    LocalStatus {
-        /// Whether the command line names the node. If not, the local server's settings may name
-        /// it.
-        has_endpoints: bool,
-    },
+    LocalStatus(StatusArgs),
     Slow,
     Doctor,
     Check(CheckArgs),
@@ -366,9 +362,7 @@ fn task(command: Command, namespace: Option<&str>, encoding: Encoding) -> Result
         Command::Backup(args) => backup(args)?,
         Command::Restore(args) => restore(args, namespace, encoding)?,
         Command::Recover(args) => Task::Recover(args),
-        Command::Status(args) if args.local => {
-            Task::LocalStatus { has_endpoints: args.has_endpoints }
-        }
+        Command::Status(args) if args.local => Task::LocalStatus(args),
         Command::Status(_) => Task::Status,
         Command::Doctor => Task::Doctor,
         Command::Slow => Task::Slow,

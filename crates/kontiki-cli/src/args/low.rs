@@ -319,7 +319,8 @@ pub struct StatusArgs {
     /// of KONTIKI_LISTEN or KONTIKI_CONFIG. Needs no permission
     #[arg(long)]
     pub local: bool,
-    /// Whether `--endpoints` is on the command line.
+    /// Whether `--endpoints` is on the command line. If not, the local server's settings may name
+    /// the node.
     #[arg(skip)]
     pub has_endpoints: bool,
 }
