@@ -82,8 +82,9 @@ impl Policy {
         Self::with_logins(rules, Namespaces::default(), Logins::default())
     }
 
-    /// Like [`Policy::with`], and adds the permissions of etcd's roles to the grants of their
-    /// users.
+    /// Builds a policy, and adds the permissions of etcd's roles to the grants of their users.
+    /// Grants in permanently removed namespaces are dropped here, because no single write could
+    /// remove them from all users.
     pub fn with_logins(mut rules: Rules, namespaces: Namespaces, logins: Logins) -> Self {
         for user in rules.users.values_mut() {
             user.grants.retain(|grant| !grant.namespace().is_some_and(|id| namespaces.is_gone(id)));
