@@ -128,39 +128,27 @@ impl Backup {
     }
 
     /// Makes the backup and reads it back.
-    pub async fn run(self) -> Result<Summary, Error> {
-        let Self {
-            client,
-            to,
-            base,
-            only,
-            checks_chain,
-            part_bytes,
-            reporter,
-            mut cancel,
-            lineage,
-            pace,
-        } = self;
-        to.check()?;
+    pub async fn run(mut self) -> Result<Summary, Error> {
+        self.to.check()?;
         let (cluster, base) = tokio::select! {
             biased;
-            () = &mut cancel => Err(cancelled()),
-            checked = check(&client, &to, base, checks_chain) => checked,
+            () = &mut self.cancel => Err(cancelled()),
+            checked = check(&self.client, &self.to, self.base, self.checks_chain) => checked,
         }?;
-        let target = Target::claim(to, lineage.is_some(), reporter.clone()).await?;
+        let target = Target::claim(self.to, self.lineage.is_some(), self.reporter.clone()).await?;
         let job = Job {
-            client,
+            client: self.client,
             cluster,
-            only,
+            only: self.only,
             base,
-            checks_chain,
+            checks_chain: self.checks_chain,
             target,
-            part_bytes,
-            reporter,
-            pace,
-            lineage,
+            part_bytes: self.part_bytes,
+            reporter: self.reporter,
+            pace: self.pace,
+            lineage: self.lineage,
         };
-        let made = job.run(cancel).boxed().await;
+        let made = job.run(self.cancel).boxed().await;
         job.target.release().await;
         made
     }

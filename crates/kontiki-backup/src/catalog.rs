@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use kontiki_types::Error;
 
 use self::history::histories;
@@ -59,7 +59,7 @@ pub struct Listed {
 pub async fn list(location: impl Into<Location>) -> Result<Vec<Listed>, Error> {
     let location: Location = location.into();
     location.check()?;
-    let found = Catalog::default().around(&location, &[]).await?;
+    let found = around(&location, &[]).await?;
     let listed = |found: &Found, history: Option<String>| Listed {
         location: found.dir.clone(),
         summary: found.backup.as_ref().map(|backup| Summary::of(&backup.dir, &backup.manifest)),
@@ -302,13 +302,10 @@ impl Catalog {
         let mut found = Vec::new();
         let mut known = HashMap::new();
         for group in folders.chunks(READ_AT_ONCE) {
-            let mut opening: Vec<Option<Opening>> =
+            let opening: Vec<_> =
                 group.iter().map(|(name, files)| self.open(location, name, files)).collect();
-            for (at, (name, files)) in group.iter().enumerate() {
-                let opened = match opening[at].take() {
-                    Some(opening) => Some(opening.await),
-                    None => None,
-                };
+            for ((name, files), opening) in group.iter().zip(opening) {
+                let opened = OptionFuture::from(opening).await;
                 let one = examine(name, location.join(name), files, opened)?;
                 known.extend(
                     files
@@ -335,24 +332,20 @@ impl Catalog {
             None => blocking(move || Stored::open(&dir)),
         })
     }
+}
 
-    /// Returns the chain if the location is a backup, and otherwise the folders below it.
-    async fn around(
-        &mut self,
-        location: &Location,
-        bases: &[Location],
-    ) -> Result<Vec<Found>, Error> {
-        let dir = location.clone();
-        let given = bases.to_vec();
-        let opening = blocking(move || {
-            // A missing local directory is an error. In an object store, a missing prefix is
-            // indistinguishable from an empty one.
-            dir.resolved()?;
-            Manifest::is_in(&dir)?.then(|| of_chain(&dir, &given)).transpose()
-        });
-        match opening.await? {
-            Some(chain) => Ok(chain),
-            None => self.survey(location, bases).await,
-        }
+/// Returns the chain if the location is a backup, and otherwise the folders below it.
+async fn around(location: &Location, bases: &[Location]) -> Result<Vec<Found>, Error> {
+    let dir = location.clone();
+    let given = bases.to_vec();
+    let opening = blocking(move || {
+        // A missing local directory is an error. In an object store, a missing prefix is
+        // indistinguishable from an empty one.
+        dir.resolved()?;
+        Manifest::is_in(&dir)?.then(|| of_chain(&dir, &given)).transpose()
+    });
+    match opening.await? {
+        Some(chain) => Ok(chain),
+        None => Catalog::default().survey(location, bases).await,
     }
 }

@@ -6,40 +6,31 @@ use std::{fmt, io};
 use kontiki_types::{Error, ErrorKind, Fault};
 
 /// The reason for an error that did not come from the cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Cause {
     /// A disk or an object store failed. The kind is `Storage`, and the same call may succeed
     /// later.
+    #[error("a disk or an object store failed")]
     Io,
     /// A location holds something other than expected, such as a damaged or incomplete backup. The
     /// kind is `Storage`.
+    #[error("a location has unexpected contents")]
     Contents,
     /// The request is invalid for this backup or cluster. The kind is `Invalid`.
+    #[error("the request cannot be carried out")]
     Usage,
     /// The future that was passed to `cancel_on` has completed. The kind is `Stopped`.
+    #[error("the caller has cancelled the operation")]
     Cancelled,
 }
 
 impl Cause {
     /// Returns the cause of an error, or `None` if its source is not a `Cause`.
     pub fn of(error: &Error) -> Option<Self> {
-        std::error::Error::source(error)?.downcast_ref::<Self>().copied()
+        error.downcast_ref().copied()
     }
 }
-
-impl fmt::Display for Cause {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Io => "a disk or an object store failed",
-            Self::Contents => "a location has unexpected contents",
-            Self::Usage => "the request cannot be carried out",
-            Self::Cancelled => "the caller has cancelled the operation",
-        })
-    }
-}
-
-impl std::error::Error for Cause {}
 
 /// Creates the error for a failed I/O operation.
 pub(crate) fn io_error(action: impl fmt::Display, error: &io::Error) -> Error {

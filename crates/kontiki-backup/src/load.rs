@@ -42,7 +42,7 @@ pub(crate) async fn load(
     reporter: &Reporter,
 ) -> Result<u64, Error> {
     let mut imports = BTreeMap::new();
-    for (id, revision) in targets.pinned() {
+    for (id, revision) in targets.pinned.clone() {
         let client = targets.for_rows(id, reporter).await?;
         let first = first_revision(&client, revision).await?;
         imports.insert(id, Target::begin(client, 0, first).await?);

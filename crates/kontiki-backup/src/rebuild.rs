@@ -23,7 +23,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use kontiki::access::{AccessChange, Grant, Mode, Rules};
 use kontiki::admin::offline::Partitioning;
-use kontiki::admin::{ClusterId, PartitionId, SettingsChange, key};
+use kontiki::admin::{ClusterId, SettingsChange, key};
 use kontiki::namespace::Namespace;
 use kontiki::{Client, Error, ErrorKind, Level, Node, Secret, Version};
 use kontiki_types::logins::Logins;
@@ -42,6 +42,7 @@ use crate::format::settings::SavedSettings;
 use crate::format::spool::Spool;
 use crate::load::load;
 use crate::load::namespaces::Targets;
+use crate::load::versions::raise_clocks;
 use crate::report::{Copied, Reporter};
 
 /// The timeout for the new node to become ready, and for each write.
@@ -241,15 +242,8 @@ impl<'a> Rebuild<'a> {
             group.note_reached(above);
         }
 
-        let map = self.client.refresh_map().await?;
-        for partition in &map.partitions {
-            if partition.id == PartitionId::SYSTEM {
-                continue;
-            }
-            let first =
-                key::split_internal(&partition.range.start).map_or(&[][..], |(_, user)| user);
-            self.client.rpc().advance_clock(first, above).await?;
-        }
+        self.client.refresh_map().await?;
+        raise_clocks(&self.client, above).await?;
         sessions::refuse_up_to(&self.node, above).await
     }
 

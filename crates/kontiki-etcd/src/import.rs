@@ -93,7 +93,15 @@ pub struct Imported {
 enum Break {
     /// The import can recover by copying all keys again.
     Again(String),
+    /// A call of etcd has failed.
+    Source(Status),
     Failed(Error),
+}
+
+impl From<Status> for Break {
+    fn from(status: Status) -> Self {
+        Self::Source(status)
+    }
 }
 
 impl From<Error> for Break {
@@ -127,9 +135,10 @@ pub async fn import(
     loop {
         let all =
             RangeRequest { key: ALL, range_end: ALL, count_only: true, ..RangeRequest::default() };
-        let RangeResponse { header, count, .. } =
+        let found: RangeResponse =
             source.call(RANGE, all).await.map_err(|status| source.failed(&status))?;
-        let pb::ResponseHeader { cluster_id, revision, .. } = header.unwrap_or_default();
+        let pb::ResponseHeader { cluster_id, revision, .. } = found.header.unwrap_or_default();
+        let count = found.count.cast_unsigned();
         let target = Target::begin(client.clone(), cluster_id, revision).await?;
         let mut run = Run {
             source: &mut *source,
@@ -140,18 +149,18 @@ pub async fn import(
             guessed: BTreeSet::new(),
         };
         let followed = async {
-            run.take_leases().await?.map_err(|status| run.source.failed(&status))?;
-            run.copy(count.cast_unsigned()).await?;
+            run.take_leases().await?;
+            run.copy(count).await?;
             run.follow(finish).await
         };
 
         match followed.await {
             Ok(()) => {
-                let source_revision = run.source_revision().await.ok();
+                let source_revision = header(run.source).await.ok().map(|header| header.revision);
                 run.target.finish().await?;
                 return Ok(Imported {
                     revision: run.revision,
-                    copied: count.cast_unsigned(),
+                    copied: count,
                     leases: run.leases.len() as u64,
                     source_revision,
                 });
@@ -159,24 +168,21 @@ pub async fn import(
             Err(Break::Again(why)) => {
                 (run.report)(Progress::Delayed(format!("{why}; the keys are copied again")))
             }
+            Err(Break::Source(status)) => return Err(run.source.failed(&status)),
             Err(Break::Failed(error)) => return Err(error),
         }
         leases = run.leases;
     }
 }
 
-impl Run<'_> {
-    async fn source_revision(&mut self) -> Result<Revision, Status> {
-        let any = RangeRequest { key: ALL, count_only: true, ..RangeRequest::default() };
-        Ok(self
-            .source
-            .call::<_, RangeResponse>(RANGE, any)
-            .await?
-            .header
-            .unwrap_or_default()
-            .revision)
-    }
+/// Returns etcd's cluster id and revision.
+async fn header(source: &mut Source) -> Result<pb::ResponseHeader, Status> {
+    let any = RangeRequest { key: ALL, count_only: true, ..RangeRequest::default() };
+    let found: RangeResponse = source.call(RANGE, any).await?;
+    Ok(found.header.unwrap_or_default())
+}
 
+impl Run<'_> {
     async fn copy(&mut self, total: u64) -> Result<(), Break> {
         let mut key = ALL;
         let mut limit = *PAGE_PAIRS.start();
@@ -196,7 +202,7 @@ impl Run<'_> {
                         "etcd has compacted revision {} during its copy",
                         self.revision
                     )),
-                    _ => self.source.failed(&status).into(),
+                    _ => status.into(),
                 })?;
 
             let next = kvs.last().filter(|_| more).map(|last| key::successor(&last.key));
@@ -225,7 +231,7 @@ impl Run<'_> {
         let mut is_silent = false;
         loop {
             let is_last = finish.is_cancelled();
-            match self.look(&mut watch, is_last).await? {
+            match self.look(&mut watch, is_last).await {
                 Ok(_) if is_last => return Ok(()),
                 Ok(newest) => {
                     (self.report)(Progress::Following {
@@ -237,17 +243,19 @@ impl Run<'_> {
                 }
                 // etcd appears to be shut down, so its last known revision is final, as far as can
                 // be determined.
-                Err(_) if is_last && is_silent && self.revision >= goal => return Ok(()),
-                Err(status) if !is_transient(&status) || (is_last && self.revision < goal) => {
-                    return Err(self.source.failed(&status).into());
+                Err(Break::Source(_)) if is_last && is_silent && self.revision >= goal => {
+                    return Ok(());
                 }
-                Err(status) => {
+                Err(Break::Source(status))
+                    if is_transient(&status) && (!is_last || self.revision >= goal) =>
+                {
                     (self.report)(Progress::Delayed(
                         self.source.failed(&status).message().to_owned(),
                     ));
                     watch = None;
                     is_silent = true;
                 }
+                Err(ended) => return Err(ended),
             }
         }
     }
@@ -258,33 +266,26 @@ impl Run<'_> {
         &mut self,
         watch: &mut Option<Streaming<WatchResponse>>,
         is_last: bool,
-    ) -> Result<Result<Revision, Status>, Break> {
-        let (newest, until) = match self.source_revision().await {
-            Ok(newest) => (newest, Instant::now() + POLL_EVERY),
-            Err(status) => return Ok(Err(status)),
-        };
+    ) -> Result<Revision, Break> {
+        let newest = header(self.source).await?.revision;
+        let until = Instant::now() + POLL_EVERY;
         while if is_last { self.revision < newest } else { Instant::now() < until } {
-            let next = match watch {
+            let response = match watch {
                 Some(open) => tokio::select! {
                     next = open.message() => {
-                        next.and_then(|next| {
-                            next.ok_or_else(|| Status::unavailable("the watch has ended"))
-                        })
+                        next?.ok_or_else(|| Status::unavailable("the watch has ended"))?
                     }
                     () = sleep_until(until), if !is_last => break,
                 },
-                None => self
-                    .open_watch()
-                    .await
-                    .map(|open| *watch = Some(open))
-                    .map(|()| WatchResponse::default()),
+                None => {
+                    *watch = Some(self.open_watch().await?);
+                    WatchResponse::default()
+                }
             };
-            match next {
-                Ok(response) => self.repeat(response, watch).await?,
-                Err(status) => return Ok(Err(status)),
-            }
+            self.repeat(response, watch).await?;
         }
-        Ok(self.take_leases().await?.map(|()| newest))
+        self.take_leases().await?;
+        Ok(newest)
     }
 
     async fn open_watch(&self) -> Result<Streaming<WatchResponse>, Status> {
@@ -398,26 +399,18 @@ impl Run<'_> {
 
     /// Imports the TTL of each new lease, and sets the TTL to 0 for each lease that no longer
     /// exists.
-    async fn take_leases(&mut self) -> Result<Result<(), Status>, Error> {
-        let listed =
-            self.source.call("/etcdserverpb.Lease/LeaseLeases", pb::LeaseLeasesRequest {}).await;
-        let all: BTreeSet<_> = match listed {
-            Ok(pb::LeaseLeasesResponse { leases, .. }) => {
-                leases.into_iter().map(|lease| lease.id).collect()
-            }
-            Err(status) => return Ok(Err(status)),
-        };
-        let mut ttls = match self.ttls_of(&all - &self.leases).await {
-            Ok(ttls) => ttls,
-            Err(status) => return Ok(Err(status)),
-        };
+    async fn take_leases(&mut self) -> Result<(), Break> {
+        let listed: pb::LeaseLeasesResponse =
+            self.source.call("/etcdserverpb.Lease/LeaseLeases", pb::LeaseLeasesRequest {}).await?;
+        let all: BTreeSet<_> = listed.leases.into_iter().map(|lease| lease.id).collect();
+        let mut ttls = self.ttls_of(&all - &self.leases).await?;
         ttls.extend(
             self.leases.union(&self.guessed).filter(|id| !all.contains(id)).map(|id| (*id, 0)),
         );
         self.set_leases(&ttls).await?;
         self.leases = all;
         self.guessed = BTreeSet::new();
-        Ok(Ok(()))
+        Ok(())
     }
 
     /// Returns the granted TTL of each lease in ms, or 0 for a lease that no longer exists.

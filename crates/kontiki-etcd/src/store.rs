@@ -124,10 +124,11 @@ impl Store {
         within: Option<Duration>,
     ) -> Result<Answer, CallError> {
         let within = within.unwrap_or_else(|| default_timeout(&call));
-        let proposal = self.figures.propose(&call);
+        let proposed = self.figures.propose(&call);
         let result = client.with_timeout(within).rpc().pinned(call).await;
-        if let Some(proposal) = proposal {
-            proposal.end(&result);
+        if let Some(mut is_decided) = proposed {
+            *is_decided =
+                matches!(result, Ok(_) | Err(CallError::Denied(_) | CallError::Reject(_)));
         }
         let answer = result?;
         self.revision.fetch_max(answer.revision, Relaxed);
@@ -168,19 +169,15 @@ impl Store {
         }
     }
 
-    pub(crate) async fn change(
-        &self,
-        client: &Client,
-        change: Change,
-    ) -> Result<(Revision, Body), Status> {
-        self.call(client, pinned::Call::Change(PinnedStep { request: None, change })).await
+    /// Makes a change with the node's own permissions.
+    async fn change(&self, change: Change) -> Result<(Revision, Body), Status> {
+        self.call(&self.client, proposal(change)).await
     }
 
     /// Fails during an import, which adds keys without advancing the revision. Only the reply to a
     /// write reveals an import, so this function proposes a write that is always rejected.
     pub(crate) async fn check_not_importing(&self) -> Result<(), Status> {
-        let probe = pinned::Call::Change(PinnedStep { request: None, change: Change::Compact(-1) });
-        match self.ask(&self.client, probe, Some(CALL_TIMEOUT)).await {
+        match self.ask(&self.client, proposal(Change::Compact(-1)), Some(CALL_TIMEOUT)).await {
             Ok(Answer { body: Err(pinned::Refusal::Importing), .. }) => Err(Status::unavailable(
                 "kontiki: an import is under way or was interrupted, so keys may be missing",
             )),
@@ -225,6 +222,11 @@ impl Store {
         }
         self.call(client, pinned::Call::Query(query, Freshness::AtLeast(0))).await
     }
+}
+
+/// Returns the call that makes a change.
+pub(crate) fn proposal(change: Change) -> pinned::Call {
+    pinned::Call::Change(PinnedStep { request: None, change })
 }
 
 fn default_timeout(call: &pinned::Call) -> Duration {

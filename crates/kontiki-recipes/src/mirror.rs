@@ -26,20 +26,16 @@ pub(crate) struct Mirror {
 
 impl Mirror {
     pub(crate) fn new(client: &Client, keys: WatchOptions) -> Self {
-        Self {
-            watch: client.watch(keys.rows_first().newest_only()),
-            rows: Rows::new(),
-            has_changed: true,
-        }
+        Self::of(client.watch(keys.rows_first().newest_only()))
     }
 
     /// Like [`Mirror::new`], but loads the rows again instead of reading a large backlog.
     pub(crate) fn in_order(client: &Client, keys: WatchOptions) -> Self {
-        Self {
-            watch: client.watch(keys.in_order_or_reload()),
-            rows: Rows::new(),
-            has_changed: true,
-        }
+        Self::of(client.watch(keys.in_order_or_reload()))
+    }
+
+    fn of(watch: Watch) -> Self {
+        Self { watch, rows: Rows::new(), has_changed: true }
     }
 
     /// Waits for a watch update after which the copy has all rows. Returns the staleness of the

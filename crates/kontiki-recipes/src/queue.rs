@@ -11,7 +11,6 @@
 //!
 //! ```text
 //!   admin      counts, lists, retry, cancel and pause
-//!   push_at    jobs that are due at a time
 //!   unique     jobs that are not queued twice
 //!   worker     a worker's main loop under one lease
 //!   cron       declares schedules, and pushes their jobs
@@ -44,7 +43,6 @@ mod io;
 mod job;
 mod plan;
 mod policy;
-mod push_at;
 mod report;
 mod run;
 mod schedules;
@@ -57,7 +55,7 @@ mod worker;
 use std::fmt;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use futures::FutureExt as _;
@@ -178,6 +176,28 @@ impl Queue {
         self.batch(after(delay)?, order_key.as_ref(), body.as_ref())
     }
 
+    /// Like [`Queue::push`], but the job is due when the cluster's clock reaches `time`. A time in
+    /// the past means now.
+    #[doc(alias = "schedule")]
+    pub async fn push_at(
+        &self,
+        time: SystemTime,
+        order_key: impl AsRef<[u8]>,
+        body: impl AsRef<[u8]>,
+    ) -> Result<u128, Error> {
+        self.send(Some(at(time)), order_key.as_ref(), body.as_ref()).await
+    }
+
+    /// Returns the batch that [`Queue::push_at`] would write.
+    pub fn pushing_at(
+        &self,
+        time: SystemTime,
+        order_key: impl AsRef<[u8]>,
+        body: impl AsRef<[u8]>,
+    ) -> Result<WriteBatch, Error> {
+        self.batch(Some(at(time)), order_key.as_ref(), body.as_ref())
+    }
+
     fn inbox(&self, schedule: Option<Schedule>, order_key: &[u8]) -> Result<Bytes, Error> {
         Ok(self.keys()?.in_shard(
             shard_of(order_key),
@@ -223,6 +243,10 @@ fn after(delay: Duration) -> Result<Option<Schedule>, Error> {
     }
     // The time of the push is rounded down to a millisecond.
     Ok((delay_ms > 0).then_some(Schedule { delay_ms: delay_ms + 1, at_ms: 0 }))
+}
+
+fn at(time: SystemTime) -> Schedule {
+    Schedule { delay_ms: 0, at_ms: clock::ms(time.duration_since(UNIX_EPOCH).unwrap_or_default()) }
 }
 
 /// Running jobs.

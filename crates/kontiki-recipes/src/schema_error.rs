@@ -1,30 +1,32 @@
 //! The errors that arise when programs of different versions share stored values.
 
-use std::fmt;
-
 use kontiki_types::{Error, ErrorKind};
 
 /// The cause of an `ErrorKind::Invalid` that a table or a watched value has raised because programs
 /// differ in their versions.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SchemaError {
     /// A higher version has upgraded the table, so this one may no longer write.
+    #[error("the table has a higher version")]
     Outdated,
     /// The index may lack rows until [`Table::upgrade`](crate::Table::upgrade) has finished.
+    #[error("the index is not finished")]
     UnfinishedIndex,
     /// The stored value has content that this program's type does not know, and the write cannot
     /// keep it. The message has its path.
+    #[error("the stored value has content that this program does not know")]
     NewerRow,
     /// The table has rows that an earlier [`Table::upgrade`](crate::Table::upgrade) must convert
     /// first.
+    #[error("the upgrade would skip a version")]
     SkippedVersion,
 }
 
 impl SchemaError {
     /// Returns the cause of an error, if it is one of these.
     pub fn of(error: &Error) -> Option<Self> {
-        std::error::Error::source(error)?.downcast_ref().copied()
+        error.downcast_ref().copied()
     }
 
     /// Returns the refusal to replace `value`, which has unknown content at `path`.
@@ -36,16 +38,3 @@ impl SchemaError {
         Error::with_source(ErrorKind::Invalid, why, Self::NewerRow)
     }
 }
-
-impl fmt::Display for SchemaError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Outdated => "the table has a higher version",
-            Self::UnfinishedIndex => "the index is not finished",
-            Self::NewerRow => "the stored value has content that this program does not know",
-            Self::SkippedVersion => "the upgrade would skip a version",
-        })
-    }
-}
-
-impl std::error::Error for SchemaError {}

@@ -113,23 +113,21 @@ impl std::fmt::Debug for Candidate {
 }
 
 impl Candidate {
-    /// Returns whether the entry was first in the queue when it was written, and its lease is known
-    /// to be valid. This is a snapshot read, which needs no quorum.
-    pub(crate) async fn is_first_at_once(&self) -> Result<bool, Error> {
-        let position = self.read_position(ReadLevel::Snapshot(self.version)).await?;
-        Ok(matches!(position, Position::First) && !self.guard.lease.is_in_doubt())
-    }
-
     /// Returns whether the entry is first now, and its lease is known to be valid.
     pub(crate) async fn is_first(&self) -> Result<bool, Error> {
-        Ok(matches!(self.read_position(ReadLevel::Linearizable).await?, Position::First)
-            && !self.guard.lease.is_in_doubt())
+        self.is_first_at(ReadLevel::Linearizable).await
+    }
+
+    async fn is_first_at(&self, level: ReadLevel) -> Result<bool, Error> {
+        let position = self.read_position(level).await?;
+        Ok(matches!(position, Position::First) && !self.guard.lease.is_in_doubt())
     }
 
     /// Waits until the entry is first, retrying through outages of the store.
     pub(crate) async fn wait_until_first(&self) -> Result<(), Error> {
-        // The error can be ignored: unless it was transient, the next read reports it again.
-        if self.is_first_at_once().await.unwrap_or(false) {
+        // This snapshot read needs no quorum. Its error can be ignored: unless it was transient,
+        // the next read reports it again.
+        if self.is_first_at(ReadLevel::Snapshot(self.version)).await.unwrap_or(false) {
             return Ok(());
         }
         loop {

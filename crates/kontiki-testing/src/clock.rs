@@ -68,7 +68,6 @@ impl Wall {
 
     /// Resets the clock to the correct time, and ends any drift.
     pub fn correct(&self) {
-        self.ahead_us.store(0, Ordering::Relaxed);
         self.drift(0);
         self.ahead_us.store(0, Ordering::Relaxed);
     }

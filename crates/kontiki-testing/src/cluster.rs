@@ -159,10 +159,7 @@ impl Cluster {
             .boxed()
         }));
         if !asked {
-            return Err(Error::new(
-                ErrorKind::Unavailable,
-                format!("{} does not run; restart it first", host.node),
-            ));
+            return Err(not_running(&host));
         }
         let died = || format!("the process of {} died before the work in it had ended", host.node);
         ended.await.map_err(|_| Error::new(ErrorKind::Unavailable, died()))
@@ -173,9 +170,6 @@ impl Cluster {
 /// after 30 s of simulated time, and the error lists the state of every replica.
 impl Cluster {
     /// Returns the status that a node reports, or `None` while it is not running.
-    ///
-    /// # Errors
-    /// There is no such node.
     pub fn status(&self, node: impl Into<NodeId>) -> Result<Option<NodeStatus>, Error> {
         Ok(self.host(node)?.running().map(|node| node.status()))
     }
@@ -307,6 +301,10 @@ impl Cluster {
     pub fn host(&self, node: impl Into<NodeId>) -> Result<Arc<Host>, Error> {
         Ok(Arc::clone(&self.shared.hosts[self.index(node)?]))
     }
+}
+
+fn not_running(host: &Host) -> Error {
+    Error::new(ErrorKind::Unavailable, format!("{} does not run; restart it first", host.node))
 }
 
 /// Returns the leader of an internal key's partition, according to the nodes' status.

@@ -98,12 +98,8 @@ pub struct Host {
     pub(crate) check_period: Mutex<Duration>,
     pub(crate) spreads_leaders: Mutex<bool>,
     builder: NodeBuilder,
-    /// The addresses that replace the configured `members` and `join`.
-    join: Mutex<Option<Vec<String>>>,
-    /// The address that replaces the configured `advertise`.
-    advertise: Mutex<Option<String>>,
-    /// The members without ids, among which the node looks for itself.
-    member_addresses: Mutex<Option<Vec<String>>>,
+    /// The settings of the next start.
+    next_builder: Mutex<NodeBuilder>,
     engine: Mutex<Arc<MemoryEngine>>,
     locked: AtomicBool,
     starts: AtomicU64,
@@ -172,10 +168,8 @@ impl Host {
             millicores: Mutex::new(4000),
             check_period: Mutex::new(CHECK_PERIOD),
             spreads_leaders: Mutex::new(true),
+            next_builder: Mutex::new(builder.clone()),
             builder,
-            join: Mutex::default(),
-            advertise: Mutex::default(),
-            member_addresses: Mutex::default(),
             engine: Mutex::new(MemoryEngine::new()),
             locked: AtomicBool::new(false),
             starts: AtomicU64::new(0),
@@ -201,7 +195,8 @@ impl Host {
     pub(crate) async fn live(self: Arc<Self>, env_of: impl FnOnce(&Arc<Self>, u64) -> Env) {
         let start = self.starts.fetch_add(1, Ordering::Relaxed) + 1;
         *self.refused.lock() = None;
-        match self.next_builder().start_in(env_of(&self, self.seed.wrapping_add(start))).await {
+        let builder = self.next_builder.lock().clone();
+        match builder.start_in(env_of(&self, self.seed.wrapping_add(start))).await {
             Ok(node) => {
                 let node = (self.embed.lock())(node);
                 let NodeInfo { id, store, incarnation, .. } = node.status().node;
@@ -220,21 +215,6 @@ impl Host {
                 std::future::pending::<()>().await;
             }
         }
-    }
-
-    /// Returns the settings of the next start.
-    fn next_builder(&self) -> NodeBuilder {
-        let mut builder = self.builder.clone();
-        if let Some(join) = self.join.lock().clone() {
-            builder = builder.node_id(NodeId(1)).members(Vec::<(NodeId, String)>::new()).join(join);
-        }
-        if let Some(addr) = self.advertise.lock().clone() {
-            builder = builder.advertise(addr);
-        }
-        if let Some(addrs) = self.member_addresses.lock().clone() {
-            builder = builder.member_addresses(addrs);
-        }
-        builder
     }
 
     /// Runs the service and the test's work alongside the node. It never returns on its own.
@@ -267,20 +247,16 @@ impl Host {
 
     /// Replaces the node's list of members by these addresses to join, from its next start on.
     pub fn join_through(&self, addrs: Vec<String>) {
-        *self.join.lock() = Some(addrs);
+        self.reconfigure(|node| {
+            node.node_id(NodeId(1)).members(Vec::<(NodeId, String)>::new()).join(addrs)
+        });
     }
 
-    /// Sets the address that the node advertises, from its next start on. For Kontiki's own tests.
+    /// Changes the node's settings, from its next start on. For Kontiki's own tests.
     #[doc(hidden)]
-    pub fn advertise(&self, addr: String) {
-        *self.advertise.lock() = Some(addr);
-    }
-
-    /// Makes the node look for itself among these members, from its next start on. For Kontiki's
-    /// own tests.
-    #[doc(hidden)]
-    pub fn find_itself_among(&self, addrs: Vec<String>) {
-        *self.member_addresses.lock() = Some(addrs);
+    pub fn reconfigure(&self, change: impl FnOnce(NodeBuilder) -> NodeBuilder) {
+        let mut builder = self.next_builder.lock();
+        *builder = change(builder.clone());
     }
 
     /// Sets the time windows over which the node measures partition sizes and loads, from its next

@@ -111,80 +111,69 @@ pub fn time(clock: libc::clockid_t) -> Option<(u64, u64)> {
 #[macro_export]
 macro_rules! deterministic {
     () => {
-        /// `getrandom(2)`.
-        ///
-        /// # Safety
-        /// As for the libc function, `buffer` must have room for `length` bytes.
         #[cfg(target_os = "linux")]
-        #[unsafe(no_mangle)]
-        unsafe extern "C" fn getrandom(
-            buffer: *mut $crate::interpose::libc::c_void,
-            length: $crate::interpose::libc::size_t,
-            flags: $crate::interpose::libc::c_uint,
-        ) -> $crate::interpose::libc::ssize_t {
-            if !buffer.is_null() && length > 0 {
-                // SAFETY: the caller passes a buffer of `length` bytes.
-                let bytes =
-                    unsafe { ::core::slice::from_raw_parts_mut(buffer.cast::<u8>(), length) };
-                if $crate::interpose::fill(bytes) {
-                    return length as $crate::interpose::libc::ssize_t;
+        const _: () = {
+            use $crate::interpose::libc;
+
+            /// `getrandom(2)`.
+            ///
+            /// # Safety
+            /// As for the libc function, `buffer` must have room for `length` bytes.
+            #[unsafe(no_mangle)]
+            unsafe extern "C" fn getrandom(
+                buffer: *mut libc::c_void,
+                length: libc::size_t,
+                flags: libc::c_uint,
+            ) -> libc::ssize_t {
+                if !buffer.is_null() && length > 0 {
+                    // SAFETY: the caller passes a buffer of `length` bytes.
+                    let bytes =
+                        unsafe { ::core::slice::from_raw_parts_mut(buffer.cast::<u8>(), length) };
+                    if $crate::interpose::fill(bytes) {
+                        return length as libc::ssize_t;
+                    }
                 }
-            }
-            // SAFETY: the caller's arguments are passed unchanged to the system call.
-            let got = unsafe {
-                $crate::interpose::libc::syscall(
-                    $crate::interpose::libc::SYS_getrandom,
-                    buffer,
-                    length,
-                    flags,
-                )
-            };
-            got as $crate::interpose::libc::ssize_t
-        }
-
-        /// `getentropy(3)`.
-        ///
-        /// # Safety
-        /// As for the libc function, `buffer` must have room for `length` bytes.
-        #[cfg(target_os = "linux")]
-        #[unsafe(no_mangle)]
-        unsafe extern "C" fn getentropy(
-            buffer: *mut $crate::interpose::libc::c_void,
-            length: $crate::interpose::libc::size_t,
-        ) -> $crate::interpose::libc::c_int {
-            // SAFETY: the caller's arguments are passed on unchanged.
-            let got = unsafe { getrandom(buffer, length, 0) };
-            if got == length as $crate::interpose::libc::ssize_t { 0 } else { -1 }
-        }
-
-        /// `clock_gettime(2)`.
-        ///
-        /// # Safety
-        /// As for the libc function, `time` must point to a `timespec`.
-        #[cfg(target_os = "linux")]
-        #[unsafe(no_mangle)]
-        unsafe extern "C" fn clock_gettime(
-            clock: $crate::interpose::libc::clockid_t,
-            time: *mut $crate::interpose::libc::timespec,
-        ) -> $crate::interpose::libc::c_int {
-            let Some((seconds, nanoseconds)) = $crate::interpose::time(clock) else {
                 // SAFETY: the caller's arguments are passed unchanged to the system call.
-                let done = unsafe {
-                    $crate::interpose::libc::syscall(
-                        $crate::interpose::libc::SYS_clock_gettime,
-                        clock,
-                        time,
-                    )
+                let got = unsafe { libc::syscall(libc::SYS_getrandom, buffer, length, flags) };
+                got as libc::ssize_t
+            }
+
+            /// `getentropy(3)`.
+            ///
+            /// # Safety
+            /// As for the libc function, `buffer` must have room for `length` bytes.
+            #[unsafe(no_mangle)]
+            unsafe extern "C" fn getentropy(
+                buffer: *mut libc::c_void,
+                length: libc::size_t,
+            ) -> libc::c_int {
+                // SAFETY: the caller's arguments are passed on unchanged.
+                let got = unsafe { getrandom(buffer, length, 0) };
+                if got == length as libc::ssize_t { 0 } else { -1 }
+            }
+
+            /// `clock_gettime(2)`.
+            ///
+            /// # Safety
+            /// As for the libc function, `time` must point to a `timespec`.
+            #[unsafe(no_mangle)]
+            unsafe extern "C" fn clock_gettime(
+                clock: libc::clockid_t,
+                time: *mut libc::timespec,
+            ) -> libc::c_int {
+                let Some((seconds, nanoseconds)) = $crate::interpose::time(clock) else {
+                    // SAFETY: the caller's arguments are passed unchanged to the system call.
+                    let done = unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) };
+                    return done as libc::c_int;
                 };
-                return done as $crate::interpose::libc::c_int;
-            };
-            // SAFETY: a `timespec` holds only integers and, on some systems, padding.
-            let mut shown: $crate::interpose::libc::timespec = unsafe { ::core::mem::zeroed() };
-            shown.tv_sec = seconds as _;
-            shown.tv_nsec = nanoseconds as _;
-            // SAFETY: the caller passes a pointer to a `timespec`.
-            unsafe { time.write(shown) };
-            0
-        }
+                // SAFETY: a `timespec` holds only integers and, on some systems, padding.
+                let mut shown: libc::timespec = unsafe { ::core::mem::zeroed() };
+                shown.tv_sec = seconds as _;
+                shown.tv_nsec = nanoseconds as _;
+                // SAFETY: the caller passes a pointer to a `timespec`.
+                unsafe { time.write(shown) };
+                0
+            }
+        };
     };
 }

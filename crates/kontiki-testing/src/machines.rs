@@ -142,9 +142,7 @@ impl Machines {
     /// # Errors
     /// If a machine's program has ended with an error.
     pub fn step(&mut self) -> Result<(), String> {
-        let stepped =
-            self.sim.step().map_err(|error| format!("a machine's program ended: {error}"))?;
-        let _ = stepped;
+        self.sim.step().map_err(|error| format!("a machine's program ended: {error}"))?;
         self.steps += 1;
         clock::set_now_us(u64::try_from(self.sim.elapsed().as_micros()).unwrap_or(u64::MAX));
         process::resume_due();

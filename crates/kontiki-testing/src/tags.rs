@@ -9,7 +9,7 @@
 use std::io;
 
 use futures::future::BoxFuture;
-use kontiki_tls::{Credentials, Guard, Io, Own, TLS_FIRST_BYTE, authority_id, sha256};
+use kontiki_tls::{Credentials, Guard, Handshake, Io, Own, TLS_FIRST_BYTE, authority_id, sha256};
 use kontiki_types::access::{AuthorityId, Caller, Fingerprint, Proof, ROOT};
 use kontiki_types::{Denial, Error, ErrorKind, encoding};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -91,12 +91,12 @@ impl Guard for Tags {
         })
     }
 
-    fn accept(&self, mut io: Box<dyn Io>) -> BoxFuture<'static, io::Result<(Box<dyn Io>, Proof)>> {
+    fn accept_with_leaf(&self, mut io: Box<dyn Io>) -> BoxFuture<'static, Handshake> {
         let own = self.clone();
         Box::pin(async move {
             let caller = own.receive(&mut io).await?.unwrap_or(Caller::Anonymous);
             own.send(&mut io).await?;
-            Ok((io, Proof::of(caller)))
+            Ok((io, Proof::of(caller), None))
         })
     }
 

@@ -104,19 +104,13 @@ pub trait Guard: Send + Sync + 'static {
     /// TLS, and otherwise `PermissionDenied`.
     fn connect(&self, io: Box<dyn Io>, addr: &str) -> BoxFuture<'static, io::Result<Box<dyn Io>>>;
 
-    /// Performs the server handshake.
+    /// Performs the server handshake, and describes the client's certificate.
     ///
     /// The handshake never fails because of the client's certificate. In TLS 1.3, the client would
     /// learn of such a failure only after sending its first request, and could not tell whether a
     /// write had been applied. An error of the kind `PermissionDenied` describes a problem that the
     /// operator can fix.
-    fn accept(&self, io: Box<dyn Io>) -> BoxFuture<'static, io::Result<(Box<dyn Io>, Proof)>>;
-
-    /// Like [`Guard::accept`], and also describes the client's certificate.
-    fn accept_with_leaf(&self, io: Box<dyn Io>) -> BoxFuture<'static, Handshake> {
-        let accepted = self.accept(io);
-        Box::pin(async move { accepted.await.map(|(io, proof)| (io, proof, None)) })
-    }
+    fn accept_with_leaf(&self, io: Box<dyn Io>) -> BoxFuture<'static, Handshake>;
 
     /// Returns whether the guard trusts the authority of a cluster secret.
     fn trusts(&self, authority: AuthorityId) -> bool;

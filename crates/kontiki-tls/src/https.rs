@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_types::Error;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{self, WebPkiSupportedAlgorithms};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -21,7 +21,7 @@ use rustls::{
 use crate::certificates;
 use crate::line::config;
 use crate::provider::provider;
-use crate::signature::has_signed;
+use crate::signature::verify_tls12_signature;
 use crate::tls::Signed;
 use crate::verify::covers;
 use crate::x509::Parsed;
@@ -141,12 +141,7 @@ impl ServerCertVerifier for Listed {
         let Some(listed) = self.find(leaf) else {
             return crypto::verify_tls12_signature(message, leaf, signature, &self.algorithms);
         };
-        let scheme = self.algorithms.mapping.iter().find(|(scheme, _)| *scheme == signature.scheme);
-        let is_signed = scheme.is_some_and(|&(_, algorithms)| {
-            has_signed(&listed, message, signature.signature(), algorithms)
-        });
-        is_signed
-            .then(HandshakeSignatureValid::assertion)
+        verify_tls12_signature(message, &listed, signature, &self.algorithms)
             .ok_or_else(|| CertificateError::BadSignature.into())
     }
 

@@ -2,6 +2,9 @@
 //! algorithms that are too weak or unsupported. Each error text completes the sentence "the
 //! certificate ...".
 
+use rustls::DigitallySignedStruct;
+use rustls::client::danger::HandshakeSignatureValid;
+use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::SignatureVerificationAlgorithm;
 use x509_cert::der::asn1::UintRef;
 use x509_cert::der::{Decode as _, EncodeValue, SliceWriter, Tag, Tagged as _};
@@ -83,17 +86,21 @@ pub(crate) fn check_key(certificate: &Parsed, algorithms: Algorithms) -> Result<
     }
 }
 
-/// Returns whether the certificate's key signed a message, by any of the algorithms that fit that
-/// key.
-pub(crate) fn has_signed(
-    certificate: &Parsed,
+/// Checks that the certificate's key has signed a handshake of TLS 1.2, where a signature scheme
+/// does not determine the curve. rustls's own check would reject certificates of X.509 version 1,
+/// which are accepted with TLS 1.3.
+pub(crate) fn verify_tls12_signature(
     message: &[u8],
-    signature: &[u8],
-    algorithms: Algorithms,
-) -> bool {
+    certificate: &Parsed,
+    signed: &DigitallySignedStruct,
+    supported: &WebPkiSupportedAlgorithms,
+) -> Option<HandshakeSignatureValid> {
+    let (_, algorithms) = supported.mapping.iter().find(|(scheme, _)| *scheme == signed.scheme)?;
     let key = value(&certificate.certificate.tbs_certificate().subject_public_key_info().algorithm);
     let mut fitting = algorithms.iter().filter(|one| one.public_key_alg_id().as_ref() == key);
-    fitting.any(|one| one.verify_signature(certificate.raw_key(), message, signature).is_ok())
+    fitting
+        .any(|one| one.verify_signature(certificate.raw_key(), message, signed.signature()).is_ok())
+        .then(HandshakeSignatureValid::assertion)
 }
 
 /// Returns whether the issuer's key signed the certificate. Fails if no accepted algorithm can

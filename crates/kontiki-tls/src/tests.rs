@@ -73,11 +73,14 @@ fn client(credentials: Credentials) -> Tls {
 fn meet(client: &Tls, server: &Tls) -> Result<Proof, String> {
     let (near, far) = tokio::io::duplex(1 << 16);
     let both = async {
-        tokio::join!(client.connect(Box::new(near), "a.example:1"), server.accept(Box::new(far)))
+        tokio::join!(
+            client.connect(Box::new(near), "a.example:1"),
+            server.accept_with_leaf(Box::new(far))
+        )
     };
     let (connected, accepted) =
         tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(both);
-    connected.and(accepted).map(|(_, proof)| proof).map_err(|error| error.to_string())
+    connected.and(accepted).map(|(_, proof, _)| proof).map_err(|error| error.to_string())
 }
 
 /// Issues a certificate as a third-party tool would, either self-signed or signed by the holder of
@@ -449,7 +452,7 @@ proptest! {
         )
         .unwrap();
         prop_assert!(matches!(
-            trust.prove(&[der.into()], day(0)).caller,
+            trust.examine(&[der.into()], day(0)).0.caller,
             Caller::Anonymous | Caller::Key(_)
         ));
     }

@@ -32,7 +32,7 @@ use crate::issue::{AUTHORITY_NAME, DAY_MS, Holder, NODE_HOST, YEAR_MS, authority
 use crate::line::config;
 use crate::path::Usage;
 use crate::provider::{provider, provider_of_default_features};
-use crate::signature::{check_key, has_signed};
+use crate::signature::{check_key, verify_tls12_signature};
 use crate::verify::Trust;
 use crate::x509::Parsed;
 
@@ -47,11 +47,16 @@ type Clock = Arc<dyn Fn() -> u64 + Send + Sync>;
 /// A guard that secures connections with TLS, using the given credentials. It requires TLS 1.3
 /// until [`Guard::allow_tls12`] is called.
 pub struct Tls {
+    inputs: Inputs,
+    state: Mutex<State>,
+    allows_tls12: AtomicBool,
+}
+
+/// What each configuration of a guard is built from.
+struct Inputs {
     credentials: Credentials,
     provider: Arc<CryptoProvider>,
     wall_ms: Clock,
-    state: Mutex<State>,
-    allows_tls12: AtomicBool,
     /// Whether the certificates are unrelated to the cluster's: see [`Tls::separate`].
     is_separate: bool,
 }
@@ -144,17 +149,10 @@ impl Tls {
             None => Arc::new(|| UnixTime::now().as_secs() * 1000),
         };
         let files = credentials.certificates.as_ref().map(Certificates::loaded);
-        let built =
-            Arc::new(build(&credentials, &provider, files.as_deref(), &wall_ms, is_separate)?);
-        let state = Mutex::new(State { built, files, at_ms: wall_ms(), failure: None });
-        Ok(Self {
-            state,
-            credentials,
-            provider,
-            wall_ms,
-            allows_tls12: AtomicBool::new(false),
-            is_separate,
-        })
+        let inputs = Inputs { credentials, provider, wall_ms, is_separate };
+        let built = Arc::new(build(&inputs, files.as_deref())?);
+        let state = Mutex::new(State { built, files, at_ms: (inputs.wall_ms)(), failure: None });
+        Ok(Self { inputs, state, allows_tls12: AtomicBool::new(false) })
     }
 
     /// Returns the configurations that this guard uses, and the oldest TLS version that they allow.
@@ -168,18 +166,12 @@ impl Tls {
 
     fn current(&self) -> Arc<Built> {
         let mut state = self.state.lock();
-        let files = self.credentials.certificates.as_ref().map(Certificates::loaded);
-        let now_ms = (self.wall_ms)();
+        let files = self.inputs.credentials.certificates.as_ref().map(Certificates::loaded);
+        let now_ms = (self.inputs.wall_ms)();
         let is_replaced = files.as_ref().map(Arc::as_ptr) != state.files.as_ref().map(Arc::as_ptr);
         let lasts_ms = if state.failure.is_some() { AGAIN_AFTER_MS } else { RENEW_AFTER_MS };
         if is_replaced || now_ms.abs_diff(state.at_ms) >= lasts_ms {
-            let built = build(
-                &self.credentials,
-                &self.provider,
-                files.as_deref(),
-                &self.wall_ms,
-                self.is_separate,
-            );
+            let built = build(&self.inputs, files.as_deref());
             match built.and_then(|new| new.instead_of(&state.built, now_ms)) {
                 Ok(built) => {
                     state.built = Arc::new(built);
@@ -258,13 +250,8 @@ fn trusted(
     Ok(all)
 }
 
-fn build(
-    credentials: &Credentials,
-    provider: &Arc<CryptoProvider>,
-    files: Option<&Loaded>,
-    wall_ms: &Clock,
-    is_separate: bool,
-) -> Result<Built, Error> {
+fn build(inputs: &Inputs, files: Option<&Loaded>) -> Result<Built, Error> {
+    let Inputs { credentials, provider, wall_ms, is_separate } = inputs;
     let now_ms = wall_ms();
     let identity = identity(credentials, files, now_ms)?;
     let chain = identity.as_ref().map_or(&[][..], |identity| &identity.cert);
@@ -383,17 +370,13 @@ impl Guard for Tls {
         .boxed()
     }
 
-    fn accept(&self, io: Box<dyn Io>) -> BoxFuture<'static, io::Result<(Box<dyn Io>, Proof)>> {
-        self.accept_with_leaf(io).map(|accepted| accepted.map(|(io, proof, _)| (io, proof))).boxed()
-    }
-
     fn trusts(&self, authority: AuthorityId) -> bool {
         self.current().secret_authorities.contains(&authority)
     }
 
     fn accept_with_leaf(&self, io: Box<dyn Io>) -> BoxFuture<'static, Handshake> {
         let built = self.current();
-        let is_separate = self.is_separate;
+        let is_separate = self.inputs.is_separate;
         let (configs, oldest) = self.configs(&built);
         let server = configs.server.clone();
         async move {
@@ -419,8 +402,8 @@ impl Guard for Tls {
 
     fn own(&self) -> Own {
         let own = self.current().own.clone();
-        let now_ms = (self.wall_ms)();
-        let what = if self.credentials.token.is_some() { "token" } else { "certificate" };
+        let now_ms = (self.inputs.wall_ms)();
+        let what = if self.inputs.credentials.token.is_some() { "token" } else { "certificate" };
         let ending = own.expires_ms.filter(|_| self.due_ms() <= Some(now_ms)).map(|end| {
             let verb = if end > now_ms { "expires" } else { "expired" };
             format!("the {what} {verb} {}; replace it", relative_time(end, now_ms))
@@ -547,37 +530,6 @@ impl Verifier {
             .map_err(refusal)?;
         Ok(leaf)
     }
-
-    /// Checks that the other end holds the key of its certificate.
-    fn check_signature(
-        &self,
-        message: &[u8],
-        certificate: &[u8],
-        signature: &DigitallySignedStruct,
-    ) -> Signed {
-        let leaf = self.leaf(certificate)?;
-        let algorithms = &self.trust.provider.signature_verification_algorithms;
-        verify_tls13_signature_with_raw_key(message, &leaf.public_key.into(), signature, algorithms)
-            .map_err(|_| wrong_key())
-    }
-
-    /// Like [`Verifier::check_signature`], for TLS 1.2, where a signature scheme does not determine
-    /// the curve. rustls's own check would reject certificates of X.509 version 1, which are
-    /// accepted with TLS 1.3.
-    fn check_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &[u8],
-        signature: &DigitallySignedStruct,
-    ) -> Signed {
-        let leaf = self.leaf(certificate)?;
-        let schemes = self.trust.provider.signature_verification_algorithms.mapping;
-        let scheme = schemes.iter().find(|(scheme, _)| *scheme == signature.scheme);
-        let is_signed = scheme.is_some_and(|&(_, algorithms)| {
-            has_signed(&leaf, message, signature.signature(), algorithms)
-        });
-        is_signed.then(HandshakeSignatureValid::assertion).ok_or_else(wrong_key)
-    }
 }
 
 impl ServerCertVerifier for Verifier {
@@ -602,7 +554,9 @@ impl ServerCertVerifier for Verifier {
         leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Signed {
-        self.check_tls12_signature(message, leaf, signature)
+        let algorithms = &self.trust.provider.signature_verification_algorithms;
+        verify_tls12_signature(message, &self.leaf(leaf)?, signature, algorithms)
+            .ok_or_else(wrong_key)
     }
 
     fn verify_tls13_signature(
@@ -611,7 +565,10 @@ impl ServerCertVerifier for Verifier {
         leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Signed {
-        self.check_signature(message, leaf, signature)
+        let key = self.leaf(leaf)?.public_key.into();
+        let algorithms = &self.trust.provider.signature_verification_algorithms;
+        verify_tls13_signature_with_raw_key(message, &key, signature, algorithms)
+            .map_err(|_| wrong_key())
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -634,8 +591,7 @@ impl ClientCertVerifier for Verifier {
         &[]
     }
 
-    /// Accepts every certificate. `Guard::accept` decides after the handshake which identity it
-    /// proves.
+    /// Accepts every certificate. The guard decides after the handshake which identity it proves.
     fn verify_client_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -651,7 +607,7 @@ impl ClientCertVerifier for Verifier {
         leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Signed {
-        self.check_tls12_signature(message, leaf, signature)
+        ServerCertVerifier::verify_tls12_signature(self, message, leaf, signature)
     }
 
     fn verify_tls13_signature(
@@ -660,7 +616,7 @@ impl ClientCertVerifier for Verifier {
         leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Signed {
-        self.check_signature(message, leaf, signature)
+        ServerCertVerifier::verify_tls13_signature(self, message, leaf, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -672,8 +628,9 @@ impl ClientCertVerifier for Verifier {
 impl Tls {
     /// Restricts this guard to TLS 1.2, to imitate a program that supports nothing newer.
     pub(crate) fn only_tls12(self) -> Self {
-        let files = self.credentials.certificates.as_ref().map(Certificates::loaded);
-        let own = identity(&self.credentials, files.as_deref(), (self.wall_ms)()).unwrap();
+        let files = self.inputs.credentials.certificates.as_ref().map(Certificates::loaded);
+        let own =
+            identity(&self.inputs.credentials, files.as_deref(), (self.inputs.wall_ms)()).unwrap();
         self.only_tls12_showing(own)
     }
 
@@ -682,7 +639,7 @@ impl Tls {
         let built = Arc::get_mut(&mut self.state.get_mut().built).unwrap();
         let shown = shown.map(|shown| Arc::new(SingleCertAndKey::from(shown)));
         built.with_tls12 =
-            Configs::new(&[&TLS12], &built.verifier, shown, self.credentials.node.as_ref())
+            Configs::new(&[&TLS12], &built.verifier, shown, self.inputs.credentials.node.as_ref())
                 .unwrap();
         self.allow_tls12();
         self

@@ -228,11 +228,6 @@ impl Trust {
             .is_ok_and(|presented| self.names_of_node(&presented.leaf, hosts).next().is_some())
     }
 
-    #[cfg(test)]
-    pub(crate) fn prove(&self, chain: &[CertificateDer<'_>], now_ms: u64) -> Proof {
-        self.examine(chain, now_ms).0
-    }
-
     /// Checks that a chain is trusted for a usage, regardless of its names.
     #[cfg(test)]
     pub(crate) fn check_chain(

@@ -72,16 +72,16 @@ async fn until_gone(client: &Client, node: u64) -> Outcome {
 fn a_node_with_a_wrong_address_names_it_and_is_not_ready() {
     Cluster::builder().with_spares(1).run(async |cluster| {
         let client = cluster.client().await?;
-        cluster.host(4)?.advertise("node-4:7777".to_owned());
+        cluster.host(4)?.reconfigure(|node| node.advertise("node-4:7777"));
         start_with_join(&cluster, 4).await?;
         let why = why_unready(&cluster, 4).await?;
         assert!(why.contains("have not reached this node at node-4:7777"), "{why}");
 
-        cluster.host(4)?.advertise(format!("node-4:{PORT}"));
+        cluster.host(4)?.reconfigure(|node| node.advertise(format!("node-4:{PORT}")));
         start_with_join(&cluster, 4).await?;
         assert_eq!(ready(&cluster, 4).await?, 4);
 
-        cluster.host(4)?.advertise("node-4:7777".to_owned());
+        cluster.host(4)?.reconfigure(|node| node.advertise("node-4:7777"));
         start_with_join(&cluster, 4).await?;
         let why = why_unready(&cluster, 4).await?;
         assert!(why.contains("but not at node-4:7777"), "{why}");

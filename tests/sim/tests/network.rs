@@ -70,7 +70,7 @@ impl Scene {
                 Arc::default(),
             );
             host.set_spread_leaders(false);
-            host.find_itself_among(members.to_vec());
+            host.reconfigure(|node| node.member_addresses(members.to_vec()));
             machines.add_host_with(host, network.for_node(node));
         }
         Self { machines, network, callers: 0 }

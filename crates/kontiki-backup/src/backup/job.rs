@@ -18,9 +18,9 @@ use crate::blocking::blocking;
 use crate::error::{ErrorExt as _, cancelled, usage};
 use crate::format::PARTS;
 use crate::format::chain::{Chain, Stored};
-use crate::format::manifest::{Base, Manifest};
+use crate::format::manifest::Manifest;
 use crate::format::origin::Origin;
-use crate::format::part::PartWriter;
+use crate::format::part::{PartWriter, size_of_entries};
 use crate::pace::Pace;
 use crate::report::{Copied, Reporter};
 use crate::store::Location;
@@ -79,7 +79,9 @@ impl Job {
 
     /// Chooses the snapshot version, and clears the location.
     async fn begin(&self) -> Result<Manifest, Error> {
-        let base = self.recorded_base().await?;
+        let base = self.base.clone();
+        let to = self.target.dir.clone();
+        let base = blocking(move || base.map(|base| base.as_base_of(&to)).transpose()).await?;
         let mut manifest = contents::manifest(
             &self.client,
             self.only.as_deref(),
@@ -97,12 +99,6 @@ impl Job {
         });
         self.target.run(move |destination| destination.begin()).await?;
         Ok(manifest)
-    }
-
-    async fn recorded_base(&self) -> Result<Option<Base>, Error> {
-        let base = self.base.clone();
-        let to = self.target.dir.clone();
-        blocking(move || base.map(|base| base.as_base_of(&to)).transpose()).await
     }
 
     /// Copies the rows and reads everything back.
@@ -132,7 +128,7 @@ impl Job {
             let asked = Instant::now();
             let Some(page) = pages.next().await.transpose()? else { return Ok(()) };
             let waited = asked.elapsed();
-            let copied = size_of_page(&page);
+            let copied = size_of_entries(&page.changes);
             if sender.send(page).await.is_err() {
                 return Ok(());
             }
@@ -245,15 +241,6 @@ pub(super) fn broken_chain(failure: Error) -> Error {
         "an incremental backup on this base could not be restored: make a full one, without --base \
          (or give --skip-chain-check if the older backups are kept elsewhere)",
     )
-}
-
-fn size_of_page(page: &Page) -> Copied {
-    let bytes: usize = page
-        .changes
-        .iter()
-        .map(|change| change.key.len() + change.value.as_ref().map_or(0, Bytes::len))
-        .sum();
-    Copied { rows: page.changes.len() as u64, bytes: bytes as u64 }
 }
 
 /// Writes pages of rows into part files until the channel closes.

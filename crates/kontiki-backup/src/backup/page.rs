@@ -9,6 +9,7 @@ use crate::format::part::Entry;
 
 /// A page to be written: its entries, and the start key of the next page (empty after the last
 /// page).
+#[derive(Default)]
 pub(super) struct Page {
     pub changes: Vec<Entry>,
     pub next: Bytes,

@@ -94,21 +94,14 @@ pub(super) fn pages(
             ..entry
         };
         let page = move |read: Result<Page, Error>| match read {
-            Ok(Page { changes, next, deleted, continues }) => {
-                let next = if next.is_empty() { following.clone() } else { stored(next) };
-                Ok(Page {
-                    changes: changes.into_iter().map(entry).collect(),
-                    next,
-                    deleted,
-                    continues,
-                })
+            Ok(page) => {
+                let next = if page.next.is_empty() { following.clone() } else { stored(page.next) };
+                let changes = page.changes.into_iter().map(entry).collect();
+                Ok(Page { changes, next, ..page })
             }
-            Err(error) if error.kind() == ErrorKind::NoNamespace && is_of_all => Ok(Page {
-                changes: Vec::new(),
-                next: following.clone(),
-                deleted: Some(id),
-                continues: None,
-            }),
+            Err(error) if error.kind() == ErrorKind::NoNamespace && is_of_all => {
+                Ok(Page { next: following.clone(), deleted: Some(id), ..Page::default() })
+            }
             Err(error) => Err(error),
         };
 
@@ -191,19 +184,10 @@ fn of_pinned(client: Client, revision: Revision) -> Pages {
         let found = answer.into_page().map_err(compacted)?;
         let next = asked.next_page(&found);
 
-        let entry = |SavedRow { key, value, ttl_ms }| Entry {
-            key,
-            value: Some(value),
-            version: Version::ZERO,
-            ttl_ms,
-        };
-        let changes = found.pairs.into_iter().filter_map(SavedRow::of_pair).map(entry).collect();
-        let page = Page {
-            changes,
-            next: next.as_ref().map(|next| next.range.start.clone()).unwrap_or_default(),
-            deleted: None,
-            continues: None,
-        };
+        let changes =
+            found.pairs.into_iter().filter_map(SavedRow::of_pair).map(Entry::from).collect();
+        let start = next.as_ref().map(|next| next.range.start.clone()).unwrap_or_default();
+        let page = Page { changes, next: start, ..Page::default() };
         Ok(Some((page, (client, next))))
     };
     stream::try_unfold((client, Some(first)), read).boxed()
@@ -270,12 +254,8 @@ fn of_namespace(
                 }
             };
 
-            Ok(Page {
-                changes: changes.into_iter().filter_map(entry).collect(),
-                next: resume.unwrap_or_default(),
-                deleted: None,
-                continues: None,
-            })
+            let changes = changes.into_iter().filter_map(entry).collect();
+            Ok(Page { changes, next: resume.unwrap_or_default(), ..Page::default() })
         }
     });
 

@@ -9,7 +9,7 @@ use kontiki_types::{Error, Version};
 
 use super::dates::{LATEST, Moment};
 use super::history::{History, Member, histories};
-use super::{Catalog, Found, chain_of};
+use super::{Found, around, chain_of};
 use crate::blocking::blocking;
 use crate::error::{bad_file, usage};
 use crate::format::chain::Chain;
@@ -38,7 +38,7 @@ pub(crate) async fn choose(
     wanted: &Wanted,
     reporter: &Reporter,
 ) -> Result<Location, Error> {
-    let found = Catalog::default().around(location, bases).await?;
+    let found = around(location, bases).await?;
     let location = location.clone();
     let bases = bases.to_vec();
     let wanted = wanted.clone();

@@ -67,8 +67,12 @@ impl Stored {
         for (at, part) in self.manifest.parts.iter().enumerate() {
             let backup = Arc::clone(self);
             last = blocking(move || {
-                let mut entries =
-                    Entries { number: at, end: at + 1, last, ..backup.entries(RANGE_BYTES) };
+                let mut entries = Entries {
+                    number: at,
+                    end: at + 1,
+                    last,
+                    ..backup.entries_after(0, RANGE_BYTES)
+                };
                 entries.try_for_each(|entry| entry.map(drop))?;
                 Ok(entries.last)
             })
@@ -79,12 +83,8 @@ impl Stored {
         Ok(())
     }
 
-    /// Iterates over all entries in key order. The iterator ends after an error.
-    pub(super) fn entries(&self, range_bytes: u64) -> Entries<'_> {
-        self.entries_after(0, range_bytes)
-    }
-
-    /// Like [`Stored::entries`], but skips the first `parts` parts.
+    /// Iterates in key order over the entries that follow the first `parts` parts. The iterator
+    /// ends after an error.
     pub(super) fn entries_after(&self, parts: usize, range_bytes: u64) -> Entries<'_> {
         let end = self.manifest.parts.len();
         Entries {

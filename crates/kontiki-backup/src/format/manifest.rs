@@ -9,7 +9,6 @@ use kontiki_types::access::{Fingerprint, Mode, Rules, Users};
 use kontiki_types::logins::Logins;
 use kontiki_types::namespace::{self, Namespace};
 use kontiki_types::{ClusterId, Error, NamespaceId, NodeId, Version, key};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::part::{Header, Part};
@@ -165,12 +164,10 @@ impl Manifest {
     #[must_use]
     pub(crate) fn with_pinned(mut self, pinned: &Pinned) -> Self {
         for saved in self.namespaces.iter_mut().flatten() {
-            saved.revision = pinned.get(&Namespace::from(&*saved).id).copied();
-            self.format = if saved.revision.is_some() {
-                self.format.max(FORMAT_WITH_PINNED)
-            } else {
-                self.format
-            };
+            saved.revision = pinned.get(&NamespaceId(saved.id)).copied();
+            if saved.revision.is_some() {
+                self.format = self.format.max(FORMAT_WITH_PINNED);
+            }
         }
         self
     }
@@ -180,7 +177,7 @@ impl Manifest {
         self.namespaces
             .iter()
             .flatten()
-            .filter_map(|saved| Some((Namespace::from(saved).id, saved.revision?)))
+            .filter_map(|saved| Some((NamespaceId(saved.id), saved.revision?)))
             .collect()
     }
 
@@ -200,9 +197,7 @@ impl Manifest {
 
     /// Removes a namespace from the list. Readers then skip its entries.
     pub(crate) fn leave_out(&mut self, id: NamespaceId) {
-        self.namespaces
-            .iter_mut()
-            .for_each(|all| all.retain(|saved| Namespace::from(saved).id != id));
+        self.namespaces.iter_mut().for_each(|all| all.retain(|saved| saved.id != id.0));
     }
 
     /// Records the users, which a restored cluster inherits.
@@ -334,8 +329,9 @@ impl Manifest {
 
     /// Reads the manifest of a directory, and its checksum.
     pub(crate) fn load(dir: &Location) -> Result<(Self, u32), Error> {
-        match load::<Self>(&dir.join(MANIFEST))? {
-            Some(found) => Ok(found),
+        let file = dir.join(MANIFEST);
+        match file.read()? {
+            Some(bytes) => Self::unseal(&file, bytes),
             None if dir.join(WRITER).exists()?
                 || (dir.local().is_some() && dir.join(PARTS).exists()?) =>
             {
@@ -350,18 +346,42 @@ impl Manifest {
 
     /// Returns the text of the manifest file, including its checksum.
     pub(super) fn sealed(&self) -> Result<String, Error> {
-        seal(self)
+        let json =
+            serde_json::to_string_pretty(self).map_err(|error| internal(error.to_string()))? + "\n";
+        let line = checksum_line(&json);
+        Ok(json + &line)
     }
 
     /// Parses the text of a manifest that was found in `file`, and also returns its checksum.
     pub(super) fn unseal(file: &Location, bytes: Vec<u8>) -> Result<(Self, u32), Error> {
-        unseal(file, bytes)
+        let damaged = |why: &str| {
+            bad_file(format!("{file} is damaged: {why}; use another copy of this backup"))
+        };
+        let text = String::from_utf8(bytes).map_err(|_| damaged("it is not text"))?;
+        let Some(checksum_at) = text.rfind("crc32 ") else {
+            return Err(damaged("it has no checksum: it is truncated"));
+        };
+        let (json, line) = text.split_at(checksum_at);
+        if line != checksum_line(json) {
+            return Err(damaged("its checksum does not match"));
+        }
+        // Check the format first, because a newer program may have written different fields.
+        let format = serde_json::from_str::<Formatted>(json)
+            .map_err(|error| damaged(&error.to_string()))?
+            .format;
+        if format > FORMAT {
+            return Err(bad_file(format!(
+                "{file} has format {format}, this program knows {FORMAT}; use a newer one"
+            )));
+        }
+        let manifest = serde_json::from_str(json).map_err(|error| damaged(&error.to_string()))?;
+        Ok((manifest, crc32fast::hash(json.as_bytes())))
     }
 
     /// Writes the manifest, which marks the backup as complete, unless the directory already has
     /// one.
     pub(crate) fn save(&self, dir: &Location) -> Result<(), Error> {
-        if create_once(&dir.join(MANIFEST), seal(self)?.as_bytes())? {
+        if create_once(&dir.join(MANIFEST), self.sealed()?.as_bytes())? {
             Ok(())
         } else {
             Err(complete_already(dir))
@@ -388,45 +408,8 @@ pub(crate) fn create_once(file: &Location, bytes: &[u8]) -> Result<bool, Error> 
     created
 }
 
-/// Serializes a document and appends its checksum.
-fn seal(document: &impl Serialize) -> Result<String, Error> {
-    let json =
-        serde_json::to_string_pretty(document).map_err(|error| internal(error.to_string()))? + "\n";
-    let line = checksum_line(&json);
-    Ok(json + &line)
-}
-
 fn checksum_line(json: &str) -> String {
     format!("crc32 {:08x}\n", crc32fast::hash(json.as_bytes()))
-}
-
-/// Reads a document written by `seal`, and its checksum. Returns `None` if the file does not exist.
-fn load<T: DeserializeOwned>(path: &Location) -> Result<Option<(T, u32)>, Error> {
-    path.read()?.map(|bytes| unseal(path, bytes)).transpose()
-}
-
-fn unseal<T: DeserializeOwned>(path: &Location, bytes: Vec<u8>) -> Result<(T, u32), Error> {
-    let damaged =
-        |why: &str| bad_file(format!("{path} is damaged: {why}; use another copy of this backup"));
-    let text = String::from_utf8(bytes).map_err(|_| damaged("it is not text"))?;
-    let Some(checksum_at) = text.rfind("crc32 ") else {
-        return Err(damaged("it has no checksum: it is truncated"));
-    };
-    let (json, line) = text.split_at(checksum_at);
-    if line != checksum_line(json) {
-        return Err(damaged("its checksum does not match"));
-    }
-    // Check the format first, because a newer program may have written different fields.
-    let format = serde_json::from_str::<Formatted>(json)
-        .map_err(|error| damaged(&error.to_string()))?
-        .format;
-    if format > FORMAT {
-        return Err(bad_file(format!(
-            "{path} has format {format}, this program knows {FORMAT}; use a newer one"
-        )));
-    }
-    let document = serde_json::from_str(json).map_err(|error| damaged(&error.to_string()))?;
-    Ok((document, crc32fast::hash(json.as_bytes())))
 }
 
 #[derive(Deserialize)]
@@ -469,9 +452,8 @@ mod as_uuid {
         deserializer: D,
     ) -> Result<ClusterId, D::Error> {
         let text = String::deserialize(deserializer)?;
-        let id = ClusterId::parse(&text)
-            .ok_or_else(|| de::Error::custom(format!("`{text}` is not a cluster id")))?;
-        Ok(id)
+        ClusterId::parse(&text)
+            .ok_or_else(|| de::Error::custom(format!("`{text}` is not a cluster id")))
     }
 }
 

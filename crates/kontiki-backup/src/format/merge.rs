@@ -70,8 +70,8 @@ pub(crate) fn merged<'a>(
         let manifest = &backup.manifest;
         let selected = namespaces.clone();
         let age_ms = chain.newest().manifest.time_ms().saturating_sub(manifest.time_ms());
-        let entries =
-            backup.entries(if manifest.base.is_none() { RANGE_BYTES } else { shared_range_bytes });
+        let range_bytes = if manifest.base.is_none() { RANGE_BYTES } else { shared_range_bytes };
+        let entries = backup.entries_after(0, range_bytes);
         sources.push(Box::new(entries.filter_map(move |entry| match entry {
             Ok(_) if !is_wanted() => Some(Err(cancelled())),
             Ok(entry) => {

@@ -20,6 +20,7 @@ use kontiki_types::{ClusterId, Error, Version, limits};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{bad_file, failed};
+use crate::report::Copied;
 use crate::store::{Location, Opened, Sink};
 
 const MAGIC: &[u8; 8] = b"KONTIKIB";
@@ -54,6 +55,12 @@ pub(crate) struct Entry {
     pub ttl_ms: Option<u64>,
 }
 
+/// Returns the number of entries, and the size of their keys and values.
+pub(crate) fn size_of_entries(entries: &[Entry]) -> Copied {
+    let size = |entry: &Entry| entry.key.len() + entry.value.as_ref().map_or(0, Bytes::len);
+    Copied { rows: entries.len() as u64, bytes: entries.iter().map(size).sum::<usize>() as u64 }
+}
+
 /// The header of a part. Only `number` differs between the parts of one backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
@@ -75,7 +82,7 @@ impl Header {
         Version(self.after.0.saturating_add(1)).min(self.version)..=self.version
     }
 
-    fn encode(&self) -> [u8; HEADER_BYTES] {
+    fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(HEADER_BYTES);
         bytes.extend_from_slice(MAGIC);
         bytes.extend([FORMAT, 0, 0, 0]);
@@ -84,14 +91,12 @@ impl Header {
         bytes.extend(self.after.0.to_le_bytes());
         bytes.extend(self.version.0.to_le_bytes());
         bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
-        let mut header = [0; HEADER_BYTES];
-        header.copy_from_slice(&bytes);
-        header
+        bytes
     }
 }
 
 /// The manifest's description of one part file.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Part {
     /// The file's name in the parts folder.
@@ -140,14 +145,7 @@ impl PartWriter {
 
     /// Starts a part in an empty file.
     pub(super) fn over(sink: Box<dyn Sink>, header: &Header) -> Result<Self, Error> {
-        let part = Part {
-            file: name_of(header.number),
-            bytes: 0,
-            rows: 0,
-            timed: 0,
-            removed: 0,
-            crc32: 0,
-        };
+        let part = Part { file: name_of(header.number), ..Part::default() };
         let mut writer = Self { sink, sum: crc32fast::Hasher::new(), block: Vec::new(), part };
         writer.write(&header.encode())?;
         Ok(writer)
@@ -302,7 +300,7 @@ impl PartReader {
             )));
         }
 
-        if found != header.encode() {
+        if header.encode() != found {
             return Err(reader.damaged("its header does not match the manifest"));
         }
         Ok(reader)
@@ -375,38 +373,31 @@ impl PartReader {
         Ok(())
     }
 
-    fn entry(&mut self) -> Result<Entry, Error> {
-        let parsed = parse(&mut self.block)
-            .filter(|change| self.header.versions().contains(&change.version));
-        let change = parsed.ok_or_else(|| {
-            self.damaged(&format!("an entry before byte {} is malformed", self.bytes))
-        })?;
-        *(if change.value.is_some() { &mut self.rows } else { &mut self.removed }) += 1;
-        Ok(change)
-    }
-
     fn step(&mut self) -> Result<Option<Entry>, Error> {
         while self.block.is_empty() {
             if !self.next_block()? {
                 return Ok(None);
             }
         }
-        self.entry().map(Some)
+
+        let parsed = parse(&mut self.block)
+            .filter(|change| self.header.versions().contains(&change.version));
+        let change = parsed.ok_or_else(|| {
+            self.damaged(&format!("an entry before byte {} is malformed", self.bytes))
+        })?;
+        *(if change.value.is_some() { &mut self.rows } else { &mut self.removed }) += 1;
+        Ok(Some(change))
     }
 }
 
 /// Parses and removes the first entry of a block.
 fn parse(block: &mut Bytes) -> Option<Entry> {
-    if block.len() < ENTRY_HEAD_BYTES {
-        return None;
-    }
-    let head = block.split_to(ENTRY_HEAD_BYTES);
-    let number = |at: usize| head.get(at..at + 4)?.try_into().ok().map(u32::from_le_bytes);
-    let key_bytes = number(1)? as usize;
-    let value_bytes = number(5)? as usize;
-    let version = Version(u64::from_le_bytes(head.get(9..17)?.try_into().ok()?));
+    let kind = block.try_get_u8().ok()?;
+    let key_bytes = block.try_get_u32_le().ok()? as usize;
+    let value_bytes = block.try_get_u32_le().ok()? as usize;
+    let version = Version(block.try_get_u64_le().ok()?);
     let mut ttl_ms = None;
-    if head[0] == PUT_WITH_TTL {
+    if kind == PUT_WITH_TTL {
         ttl_ms =
             Some(block.try_get_u64_le().ok().filter(|ttl_ms| limits::check_ttl(*ttl_ms).is_ok())?);
     }
@@ -418,7 +409,7 @@ fn parse(block: &mut Bytes) -> Option<Entry> {
     }
     let key = block.split_to(key_bytes);
     let value = block.split_to(value_bytes);
-    match head[0] {
+    match kind {
         PUT | PUT_WITH_TTL => Some(Entry { key, value: Some(value), version, ttl_ms }),
         REMOVED if value.is_empty() => Some(Entry { key, value: None, version, ttl_ms }),
         _ => None,

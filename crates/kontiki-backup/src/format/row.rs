@@ -11,6 +11,8 @@ use kontiki_types::lease::{Expiring, Lifetime};
 use kontiki_types::pinned::{NO_LEASE, Pair, Revision};
 use kontiki_types::{Error, NamespaceId, Version, key};
 
+use super::part::Entry;
+
 /// The pinned (etcd-compatible) namespaces in a backup or recovery, each with the revision at which
 /// it was read.
 pub(crate) type Pinned = BTreeMap<NamespaceId, Revision>;
@@ -69,6 +71,13 @@ impl SavedRow {
             Some(ttl_ms) => batch.put_for(Duration::from_millis(ttl_ms), self.key, self.value),
             None => batch.put(self.key, self.value),
         }
+    }
+}
+
+/// The entry has no version.
+impl From<SavedRow> for Entry {
+    fn from(SavedRow { key, value, ttl_ms }: SavedRow) -> Self {
+        Self { key, value: Some(value), version: Version::ZERO, ttl_ms }
     }
 }
 

@@ -13,7 +13,7 @@ use crate::report::Reporter;
 pub(crate) struct Targets {
     default: Client,
     old: Vec<Namespace>,
-    pinned: Pinned,
+    pub(super) pinned: Pinned,
     clients: BTreeMap<NamespaceId, Client>,
 }
 
@@ -35,11 +35,6 @@ impl Targets {
             pinned,
             clients: BTreeMap::from([(old, client.clone())]),
         }
-    }
-
-    /// The pinned (etcd-compatible) namespaces, by their old ids.
-    pub(super) fn pinned(&self) -> Pinned {
-        self.pinned.clone()
     }
 
     /// Creates each namespace with its name and aliases. Quotas are set later, so that they do not

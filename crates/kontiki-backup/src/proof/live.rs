@@ -10,10 +10,9 @@ use tokio::time::Instant;
 
 use super::Depth;
 use crate::error::{bad_file, internal};
-use crate::format::part::Entry;
+use crate::format::part::{Entry, size_of_entries};
 use crate::format::row::{SavedRow, lifetimes};
 use crate::pace::Pace;
-use crate::report::Copied;
 
 /// The revision that selects the newest state of a pinned (etcd-compatible) namespace.
 const NEWEST: Revision = 0;
@@ -116,22 +115,12 @@ impl Reader {
         }
     }
 
-    fn entry(&self, SavedRow { key, value, ttl_ms }: SavedRow, version: Version) -> Entry {
-        Entry {
-            key: key::internal(self.client.namespace_id(), &key),
-            value: Some(value),
-            version,
-            ttl_ms,
-        }
+    fn entry(&self, row: SavedRow, version: Version) -> Entry {
+        Entry { key: key::internal(self.client.namespace_id(), &row.key), version, ..row.into() }
     }
 
     async fn send(&self, page: Page, asked: Instant) {
-        let bytes: usize = page
-            .entries
-            .iter()
-            .map(|row| row.key.len() + row.value.as_deref().unwrap_or_default().len())
-            .sum();
-        let copied = Copied { rows: page.entries.len() as u64, bytes: bytes as u64 };
+        let copied = size_of_entries(&page.entries);
         let waited = asked.elapsed();
         // The channel closes early only if reading the chain has failed, and that error ends the
         // comparison.

@@ -19,7 +19,7 @@ use kontiki_types::Error;
 
 use crate::error::{bad_file, io_error};
 use crate::report::Reporter;
-use crate::store::local::{FolderLock, create_dir, sync_folder};
+use crate::store::local::{self, FolderLock, LOST_AND_FOUND, create_dir, sync_folder};
 
 /// The folder whose presence marks a data directory as incomplete.
 const UNFINISHED: &str = "restoring";
@@ -32,8 +32,6 @@ const SOURCES: &str = "sources";
 /// `IDENTITY`.
 const NODE_ENTRIES: [&str; 8] =
     ["data", "log", "ACCESS", "LINEAGE", "MEMBERS", "OPENED", "STARTS", RESTORED];
-/// The folder that a new file system already contains.
-const LOST_AND_FOUND: &str = "lost+found";
 /// The file that is moved into place last.
 const IDENTITY: &str = "IDENTITY";
 /// The marker file of a restored directory. It lets the node start with the settings of any member
@@ -106,12 +104,7 @@ impl TargetDir {
 }
 
 fn names(dir: &Path) -> Result<Vec<String>, Error> {
-    let listed = std::fs::read_dir(dir).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    let listed = match listed {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        listed => listed.map_err(|error| io_error(format!("listing {}", dir.display()), &error))?,
-    };
-    Ok(listed.iter().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect())
+    local::names(dir).map_err(|error| io_error(format!("listing {}", dir.display()), &error))
 }
 
 fn not_empty(data: &Path, held: impl std::fmt::Display) -> Error {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use kontiki::admin::offline::Loader;
 use kontiki::env::Env;
-use kontiki_types::{Error, NamespaceId, Version, key};
+use kontiki_types::{Error, NamespaceId, key};
 
 use super::place::TargetDir;
 use crate::blocking::blocking;
@@ -34,12 +34,6 @@ pub struct Intake {
     copied: Copied,
     reporter: Reporter,
     abandoned: Arc<AtomicBool>,
-}
-
-impl std::fmt::Debug for Intake {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Intake").field("copied", &self.copied).finish_non_exhaustive()
-    }
 }
 
 impl Intake {
@@ -80,13 +74,7 @@ impl Intake {
             Some(rest) => rest,
             None => Spool::create(Some(self.scratch.as_path()))?,
         };
-        let SavedRow { key: user, value, ttl_ms } = row;
-        self.rest.insert(rest).push(Entry {
-            key: key::internal(old, &user),
-            value: Some(value),
-            version: Version::ZERO,
-            ttl_ms,
-        })
+        self.rest.insert(rest).push(Entry { key: key::internal(old, &row.key), ..row.into() })
     }
 }
 

@@ -229,9 +229,7 @@ async fn prepare(
     let drafts = format!("{DRAFT_PREFIX}{:08x}-", crc32fast::hash(name.as_bytes()));
     for left in &existing {
         if left.name.starts_with(&drafts) {
-            client
-                .change_namespace(NamespaceChange::Delete { name: left.name.clone(), now: true })
-                .await?;
+            remove(client, &left.name).await?;
         }
     }
     Ok((format!("{drafts}{:016x}", RandomState::new().hash_one(())), replaced))
@@ -257,9 +255,13 @@ pub async fn recreate_pinned(client: &Client, name: &str) -> Result<AccessChange
     let created = created.await;
     if created.is_err() {
         // If this fails too, the next attempt removes the draft.
-        let _ = client.change_namespace(NamespaceChange::Delete { name: draft, now: true }).await;
+        let _ = remove(client, &draft).await;
     }
     created
+}
+
+async fn remove(client: &Client, draft: &str) -> Result<AccessChanged, Error> {
+    client.change_namespace(NamespaceChange::Delete { name: draft.to_owned(), now: true }).await
 }
 
 /// Deletes the temporary namespace after a failed restore, and appends the resulting state to the
@@ -269,9 +271,7 @@ pub async fn recreate_pinned(client: &Client, name: &str) -> Result<AccessChange
 /// Deleting is safe even then: the rename frees the temporary name, so the rename and the delete
 /// cannot both succeed.
 async fn abandon(client: &Client, draft: &str, failure: Error, may_be_done: bool) -> Error {
-    let removed = client
-        .change_namespace(NamespaceChange::Delete { name: draft.to_owned(), now: true })
-        .await;
+    let removed = remove(client, draft).await;
     failure.with_advice(outcome(draft, removed.err().map(|error| error.kind()), may_be_done))
 }
 

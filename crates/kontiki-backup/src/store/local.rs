@@ -25,6 +25,9 @@ const BUFFER_BYTES: usize = 16 * 1024;
 /// their parts.
 const LEVELS: u32 = 3;
 
+/// The folder that the root of a new ext4 volume already contains.
+pub(crate) const LOST_AND_FOUND: &str = "lost+found";
+
 /// The permissions of a new folder, before the umask takes some away.
 const USUAL_MODE: u32 = 0o777;
 const PRIVATE_MODE: u32 = 0o770;
@@ -281,6 +284,16 @@ pub(crate) fn open_range(path: &Path, start: u64, bytes: u64) -> io::Result<Box<
     let mut file = File::open(path)?;
     file.seek(SeekFrom::Start(start))?;
     Ok(Box::new(BufReader::with_capacity(BUFFER_BYTES, file.take(bytes))))
+}
+
+/// Returns the file names in a folder, or an empty list if the folder is missing.
+pub(crate) fn names(folder: &Path) -> io::Result<Vec<String>> {
+    match fs::read_dir(folder) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        entries => {
+            entries?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+        }
+    }
 }
 
 /// Removes a folder if it is empty.

@@ -4,8 +4,8 @@
 //! **Invariant:** only the files of an unfinished backup are ever removed from it.
 #![allow(clippy::disallowed_methods, reason = "clears the directory of a backup")]
 
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use kontiki_types::Error;
 
@@ -14,13 +14,10 @@ use crate::error::{bad_file, failed};
 use crate::format::manifest::{Manifest, complete_already};
 use crate::format::{PARTS, PROGRESS, part};
 use crate::store::Location;
-use crate::store::local::{FolderLock, create_dir};
+use crate::store::local::{FolderLock, LOST_AND_FOUND, create_dir, names};
 
 /// The files that a killed backup, also one of 0.1.12, may leave beside its parts.
 const LEFTOVERS: [&str; 3] = [PROGRESS, "PROGRESS.new", "MANIFEST.new"];
-/// A folder that the root of a new ext4 volume contains, and that is therefore tolerated in the
-/// backup directory.
-const LOST_AND_FOUND: &str = "lost+found";
 
 /// A locked directory that is empty, or holds an unfinished backup.
 #[derive(Debug)]
@@ -105,16 +102,6 @@ impl Drop for Locked {
         // A script could mistake an empty directory for the newest backup.
         if self.was_created {
             let _ = fs::remove_dir(&self.dir);
-        }
-    }
-}
-
-/// Returns the file names in a folder, or an empty list if the folder is missing.
-fn names(folder: &Path) -> io::Result<Vec<String>> {
-    match fs::read_dir(folder) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        entries => {
-            entries?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
         }
     }
 }

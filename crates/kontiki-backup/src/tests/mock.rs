@@ -86,7 +86,7 @@ impl Mock {
                 let mut stream: Box<dyn Io> =
                     Box::new(listener.accept().await.expect("a connection").0);
                 if let Some(tls) = &tls {
-                    let Ok((secured, _)) = tls.accept(stream).await else { continue };
+                    let Ok((secured, ..)) = tls.accept_with_leaf(stream).await else { continue };
                     stream = secured;
                 }
 

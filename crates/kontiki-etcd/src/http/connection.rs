@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use http::header::{HOST, ORIGIN};
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode};
 use kontiki_types::{CallError, browser};
@@ -34,22 +33,18 @@ pub(super) struct Connection {
 
 impl Connection {
     /// Returns the body of a request, and the meter that charges it to the memory budget.
-    pub(super) fn metered<B>(
+    pub(super) fn metered(
         &self,
         is_stream: bool,
-        body: B,
+        body: Body,
         is_grpc: bool,
-    ) -> (Body, Option<Arc<dyn Meter>>)
-    where
-        B: http_body::Body<Data = Bytes> + Send + 'static,
-        B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
-    {
+    ) -> (Body, Option<Arc<dyn Meter>>) {
         let meter = if is_stream { self.caller.stream_meter() } else { self.caller.meter() };
         let status: fn(CallError) -> Status =
             if is_stream && is_grpc { stream_failed } else { failed };
         match &meter {
-            Some(counting) => (counting.request(Body::new(body), is_grpc, status), meter),
-            None => (Body::new(body), None),
+            Some(counting) => (counting.request(body, is_grpc, status), meter),
+            None => (body, None),
         }
     }
 

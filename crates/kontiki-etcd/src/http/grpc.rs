@@ -65,7 +65,7 @@ async fn only(requests: &mut Streaming<Bytes>, bytes_max: usize) -> Result<Bytes
 }
 
 pub(super) async fn answer(connection: Connection, request: Request<Incoming>) -> Response<Body> {
-    let (head, body) = request.into_parts();
+    let (head, body) = request.map(Body::new).into_parts();
     let name = head.uri.path().trim_start_matches('/');
     let method = METHODS.iter().find(|method| method.name == name);
     let bytes_max = connection

@@ -4,8 +4,10 @@
 use bytes::Bytes;
 use kontiki_client::Client;
 use kontiki_types::limits::{PINNED_RAISED_BYTES_MAX, PINNED_REQUEST_BYTES_MAX};
-use kontiki_types::pinned::{Call, Change, Import, Pair, PinnedStep, Refusal, Revision};
+use kontiki_types::pinned::{Change, Import, Pair, Refusal, Revision};
 use kontiki_types::{Error, ErrorKind, KeyRange, key};
+
+use crate::store::proposal;
 
 /// The total size of key-value pairs at which a batch is full.
 pub(super) const STEP_BYTES: usize = 1024 * 1024;
@@ -34,11 +36,7 @@ impl Target {
     }
 
     pub(super) async fn step(&self, step: Import) -> Result<(), Error> {
-        let answer = self
-            .client
-            .rpc()
-            .pinned(Call::Change(PinnedStep { request: None, change: Change::Import(step) }))
-            .await?;
+        let answer = self.client.rpc().pinned(proposal(Change::Import(step))).await?;
         let why = match answer.body {
             Ok(_) => return Ok(()),
             Err(Refusal::NotEmpty) => {

@@ -12,7 +12,7 @@ use kontiki_types::pinned::{Call, Freshness, Query};
 use kontiki_types::{Descriptor, Error, ErrorKind, key};
 use tonic::{Code, Status};
 
-use super::{ALL, RANGE, Source, Target};
+use super::{ALL, Source, Target, header};
 use crate::convert;
 use crate::pb::etcdserverpb as pb;
 use crate::services::password;
@@ -29,14 +29,6 @@ pub struct Users {
 
 fn is_denied(status: &Status) -> bool {
     matches!(status.code(), Code::PermissionDenied | Code::InvalidArgument)
-}
-
-/// Returns etcd's cluster id and revision.
-async fn header(source: &mut Source) -> Result<pb::ResponseHeader, Error> {
-    let any = pb::RangeRequest { key: ALL, count_only: true, ..pb::RangeRequest::default() };
-    let found: pb::RangeResponse =
-        source.call(RANGE, any).await.map_err(|status| source.failed(&status))?;
-    Ok(found.header.unwrap_or_default())
 }
 
 async fn has_auth(source: &mut Source) -> Result<bool, Status> {
@@ -175,7 +167,7 @@ impl Users {
     pub async fn read(source: &mut Source) -> Result<Self, Error> {
         // Make a call first, so that a wrong password is not mistaken for a lack of permission to
         // list users.
-        header(source).await?;
+        header(source).await.map_err(|status| source.failed(&status))?;
         let mut logins = Logins::default();
         logins.enabled = has_auth(source).await.map_err(|status| source.failed(&status))?;
         let is_listed = match list(source, &mut logins).await {
@@ -220,7 +212,8 @@ impl Users {
         }
         // Begin the import before changing any user. This fails if the namespace is in use, and its
         // clients must not be locked out by an import that cannot succeed.
-        let pb::ResponseHeader { cluster_id, revision, .. } = header(source).await?;
+        let pb::ResponseHeader { cluster_id, revision, .. } =
+            header(source).await.map_err(|status| source.failed(&status))?;
         Target::begin(client.clone(), cluster_id, revision).await?;
         change_all(client, changes).await
     }

@@ -9,7 +9,7 @@ use futures::{StreamExt as _, stream};
 use kontiki_client::Client;
 use kontiki_proto::wire::{ITEM_BYTES, Schema};
 use kontiki_types::access::Need;
-use kontiki_types::pinned::{self, Body, Change, Freshness, PinnedStep, Query, Refusal, Revision};
+use kontiki_types::pinned::{self, Body, Change, Freshness, Query, Refusal, Revision};
 use kontiki_types::txn::ReadRange;
 use kontiki_types::{KeyRange, PartitionId, Version};
 use prost::Message;
@@ -25,7 +25,7 @@ use crate::error::{failed, no_leader, refused, stopped, too_many_requests};
 use crate::host::{Caller, Host, Meter, Settings};
 use crate::pb::FILE_DESCRIPTOR_SET;
 use crate::pb::etcdserverpb::ResponseHeader;
-use crate::store::{CALL_TIMEOUT, SCAN_TIMEOUT, Store};
+use crate::store::{CALL_TIMEOUT, SCAN_TIMEOUT, Store, proposal};
 
 /// A stream that requires a leader ends after this long without one. It equals three of etcd's
 /// election timeouts.
@@ -251,13 +251,7 @@ impl Call {
     }
 
     pub(super) async fn change(&self, change: Change) -> Result<(Revision, Body), Status> {
-        self.store
-            .call_within(
-                &self.client,
-                pinned::Call::Change(PinnedStep { request: None, change }),
-                self.timeout,
-            )
-            .await
+        self.store.call_within(&self.client, proposal(change), self.timeout).await
     }
 
     pub(super) async fn query(

@@ -7,7 +7,7 @@ use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _};
 use kontiki_client::Client;
 use kontiki_types::access::Need;
 use kontiki_types::limits::LEASE_CALL_MAX;
-use kontiki_types::pinned::{self, Body, Change, PinnedStep, Query};
+use kontiki_types::pinned::{self, Body, Change, Query};
 use kontiki_types::{KeyRange, PartitionId, Read, key};
 use tonic::{Code, Status};
 
@@ -15,6 +15,7 @@ use super::identity::{Requires, Rules};
 use super::{Call, Messages, encoded};
 use crate::error::{etcd, mixed_up};
 use crate::pb::etcdserverpb as pb;
+use crate::store::proposal;
 
 /// The limits of a TTL in seconds, as in etcd with its default timers.
 const TTL_MIN: i64 = 2;
@@ -87,8 +88,7 @@ pub(super) async fn revoke(
     call: &Call,
     request: pb::LeaseRevokeRequest,
 ) -> Result<pb::LeaseRevokeResponse, Status> {
-    let revoke =
-        pinned::Call::Change(PinnedStep { request: None, change: Change::Revoke(request.id) });
+    let revoke = proposal(Change::Revoke(request.id));
     let (revision, _) =
         call.store.call_within(&holder(call, request.id).await?, revoke, call.timeout).await?;
     Ok(pb::LeaseRevokeResponse { header: call.header(revision) })

@@ -2,6 +2,8 @@
 //! election's name as its prefix, and the keys form a wait queue ordered by create revision. etcd's
 //! client libraries use the same keys, so their locks and these services share one queue.
 
+use std::mem::DropGuard;
+
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -134,23 +136,6 @@ fn leaving(queue: &KeyRange, key: &[u8], created: Revision) -> Txn {
     }
 }
 
-/// A guard that removes a caller from the queue if the call is cancelled while it waits.
-struct WaiterGuard<'c> {
-    call: &'c Call,
-    leaving: Option<Txn>,
-}
-
-impl Drop for WaiterGuard<'_> {
-    fn drop(&mut self) {
-        if let (Some(leaving), Ok(runtime)) =
-            (self.leaving.take(), tokio::runtime::Handle::try_current())
-        {
-            let call = self.call.clone();
-            runtime.spawn(async move { kv::run(&call, leaving, false).await });
-        }
-    }
-}
-
 /// Joins the wait queue of a lock or election, and waits until the caller is first. For an
 /// election, `value` is the candidate's value, and replaces any value that the candidate set
 /// earlier.
@@ -178,7 +163,13 @@ async fn acquire(
 
     let own_pair = found(reply.replies.pop()).ok_or_else(mixed_up)?;
     let rev = own_pair.created;
-    let mut guard = WaiterGuard { call, leaving: Some(leaving(&queue, &key, rev)) };
+    // If the call is cancelled while it waits, its caller leaves the queue.
+    let guard = DropGuard::new(leaving(&queue, &key, rev), |leaving| {
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            let call = call.clone();
+            runtime.spawn(async move { kv::run(&call, leaving, false).await });
+        }
+    });
     if let Some(value) = value.filter(|value| *value != own_pair.value) {
         revision =
             run(call, was_created(&key, rev), vec![put(&key, value, lease)], Vec::new()).await?.0;
@@ -194,7 +185,7 @@ async fn acquire(
         .await?;
         (revision, reply) = looked;
         if !reply.succeeded {
-            guard.leaving = None;
+            DropGuard::dismiss(guard);
             return Err(Status::unknown("mutex: session is expired"));
         }
         before = found(reply.replies.pop());
@@ -208,7 +199,7 @@ async fn acquire(
         }
     }
 
-    guard.leaving = None;
+    DropGuard::dismiss(guard);
     Ok((revision, LeaderKey { name, key, rev, lease }))
 }
 

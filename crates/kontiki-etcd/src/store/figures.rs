@@ -1,10 +1,10 @@
 //! What a node has observed of the namespace's Raft group, for metrics and health checks.
 
+use std::mem::DropGuard;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use kontiki_types::CallError;
-use kontiki_types::pinned::{Answer, Call, Status};
+use kontiki_types::pinned::{Call, Status};
 use parking_lot::Mutex;
 
 #[derive(Default)]
@@ -34,33 +34,20 @@ impl Figures {
         self.status.lock().clone_from(status);
     }
 
-    /// If the call is a write, counts it as pending until the returned guard is dropped.
-    pub(super) fn propose(&self, call: &Call) -> Option<Proposal<'_>> {
+    /// If the call is a write, counts it as pending until the returned guard is dropped. The guard
+    /// holds whether the write was decided.
+    pub(super) fn propose(
+        &self,
+        call: &Call,
+    ) -> Option<DropGuard<bool, impl FnOnce(bool) + use<'_>>> {
         matches!(call, Call::Change(_)).then(|| {
             self.pending.fetch_add(1, Relaxed);
-            Proposal { figures: self, is_decided: false }
+            DropGuard::new(false, move |is_decided| {
+                self.pending.fetch_sub(1, Relaxed);
+                if !is_decided {
+                    self.failed.fetch_add(1, Relaxed);
+                }
+            })
         })
-    }
-}
-
-/// A guard for a write that is in progress.
-pub(super) struct Proposal<'a> {
-    figures: &'a Figures,
-    is_decided: bool,
-}
-
-impl Proposal<'_> {
-    pub(super) fn end(mut self, result: &Result<Answer, CallError>) {
-        self.is_decided =
-            matches!(result, Ok(_) | Err(CallError::Denied(_) | CallError::Reject(_)));
-    }
-}
-
-impl Drop for Proposal<'_> {
-    fn drop(&mut self) {
-        self.figures.pending.fetch_sub(1, Relaxed);
-        if !self.is_decided {
-            self.figures.failed.fetch_add(1, Relaxed);
-        }
     }
 }

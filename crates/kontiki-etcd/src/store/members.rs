@@ -132,7 +132,7 @@ impl Store {
             record.node.and_then(|node| map.node(node)).is_some_and(|node| !node.state.is_member())
         };
         for record in records.iter().filter(has_left) {
-            self.change(&self.client, Change::RemoveMember(record.id)).await?;
+            self.change(Change::RemoveMember(record.id)).await?;
         }
         let listed = self
             .listed(records)
@@ -144,7 +144,7 @@ impl Store {
         self.member_id.store(known.id, Relaxed);
         let record = Member { node: Some(own), client_urls: self.client_urls(), ..known.clone() };
         if record != known {
-            self.change(&self.client, Change::SetMember(record)).await?;
+            self.change(Change::SetMember(record)).await?;
         }
         Ok(())
     }

@@ -114,7 +114,7 @@ impl Store {
                 .next_back()
                 .map(|(_, revision)| revision.min(self.revision() - kept.unwrap_or(0)));
             if let Some(revision) = due.filter(|revision| *revision > self.compacted())
-                && let Err(status) = self.change(&self.client, Change::Compact(revision)).await
+                && let Err(status) = self.change(Change::Compact(revision)).await
             {
                 tracing::debug!(revision, %status, "the history of etcd was not compacted");
             }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
-use kontiki_client::{ScanOptions, WatchOptions, WriteBatch};
+use kontiki_client::{ScanOptions, WriteBatch};
 use kontiki_types::{Error, ErrorKind, Row};
 use tokio::time::sleep;
 
@@ -66,14 +66,7 @@ pub(super) async fn run(context: &Context<'_>) -> Result<(), Error> {
 }
 
 async fn follow(context: &Context<'_>) -> Result<Infallible, Error> {
-    // Unordered: the events only cause a scan.
-    let pushes = WatchOptions::prefix(context.keys.below("delayed/"))
-        .keys_only()
-        .without_deletes()
-        .newest_only()
-        .unordered();
-    let mut pushes = context.client.watch(pushes);
-    next_update(&mut pushes).await?;
+    let mut pushes = context.watch_puts("delayed/").await?;
     loop {
         adopt_all(context).await?;
         while next_update(&mut pushes).await?.events.is_empty() {}

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use kontiki_client::{Client, Lease, WriteBatch};
+use kontiki_client::{Client, Lease, Watch, WatchOptions, WriteBatch};
 use kontiki_types::{Error, ErrorKind};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -22,6 +22,7 @@ use super::policy::Policy;
 use super::report::Reporter;
 use super::stored::{Keys, SHARDS, shard_of};
 use crate::lease_guard::LeaseGuard;
+use crate::mirror::next_update;
 
 /// The value of a worker's key until it stops.
 pub(super) const SERVING: &str = "serving";
@@ -111,6 +112,15 @@ impl<'a> Context<'a> {
 
     pub(super) fn free_slots(&self) -> usize {
         self.slots.available_permits()
+    }
+
+    /// Watches for puts in a section of the queue, and returns once the watch has begun. The events
+    /// are unordered, because they only cause a read.
+    pub(super) async fn watch_puts(&self, section: &str) -> Result<Watch, Error> {
+        let puts = WatchOptions::prefix(self.keys.below(section)).keys_only().without_deletes();
+        let mut puts = self.client.watch(puts.newest_only().unordered());
+        next_update(&mut puts).await?;
+        Ok(puts)
     }
 
     /// Adds the condition that the worker still has its lease.

@@ -6,7 +6,6 @@
 //! end the attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::error::Error as _;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -174,7 +173,7 @@ async fn requeue(
 
 /// Moves the row that an error names as undecodable to a dead letter. Returns any other error.
 pub(super) async fn set_aside(context: &Context<'_>, error: Error) -> Result<(), Error> {
-    let Some(Foreign(key)) = error.source().and_then(|source| source.downcast_ref()) else {
+    let Some(Foreign(key)) = error.downcast_ref() else {
         return Err(error);
     };
     let Some(row) = retry_transient(|| context.client.get(key.clone())).await? else {

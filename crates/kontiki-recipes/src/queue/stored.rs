@@ -326,6 +326,11 @@ pub(super) struct Stored {
 }
 
 impl Stored {
+    /// Creates a job that has no header.
+    fn new(key: Bytes, version: Version, position: Position, job: Job, error: String) -> Self {
+        Self { key, version, position, job, error, losses: 0, pause_ms: 0, is_committed: false }
+    }
+
     /// Decodes the row of a job below `jobs/`.
     pub(super) fn read(keys: &Keys, row: &Row) -> Result<Self, Error> {
         let shard = keys.shard_at(&row.key).map(|(shard, _)| shard);
@@ -341,16 +346,7 @@ impl Stored {
         let number = u128::from(crc32fast::hash(&key)) << 88 | number_of(0, false, version, 0);
         let body = value.slice(..value.len().min(BODY_BYTES_MAX));
         let job = Job { number, order_key: Bytes::new(), body, failures: 0, attempt: None };
-        Self {
-            key,
-            version,
-            position: Position::pushed(number),
-            job,
-            error,
-            losses: 0,
-            pause_ms: 0,
-            is_committed: false,
-        }
+        Self::new(key, version, Position::pushed(number), job, error)
     }
 
     fn decode(slot: &Slot, row: &Row) -> Option<Self> {
@@ -389,16 +385,7 @@ impl Stored {
         let fits = order_key.len() <= ORDER_KEY_BYTES_MAX && rest.len() <= BODY_BYTES_MAX;
         let job =
             Job { number: position.number, order_key, body: copy(rest), failures, attempt: None };
-        fits.then(|| Self {
-            key: copy(&row.key),
-            version: row.version,
-            position,
-            job,
-            error,
-            losses: 0,
-            pause_ms: 0,
-            is_committed: false,
-        })
+        fits.then(|| Self::new(copy(&row.key), row.version, position, job, error))
     }
 
     pub(super) fn is_unique(&self) -> bool {

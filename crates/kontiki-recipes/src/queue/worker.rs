@@ -91,14 +91,7 @@ pub(super) async fn serve(
 /// Follows the jobs, and then the workers too. A watch that cannot begin restarts the worker, which
 /// must not have jobs by then.
 async fn follow(context: &Context<'_>) -> Result<(), Error> {
-    // Unordered: the events only wake shards.
-    let puts = WatchOptions::prefix(context.keys.below("jobs/"))
-        .keys_only()
-        .without_deletes()
-        .newest_only()
-        .unordered();
-    let mut puts = context.client.watch(puts);
-    next_update(&mut puts).await?;
+    let puts = context.watch_puts("jobs/").await?;
     try_join(follow_jobs(context, puts), follow_crew(context)).await.map(drop)
 }
 

@@ -15,6 +15,7 @@ use super::text::{self, Field, POISON};
 const NO_NAME: &[u8] = br#""\u0000""#;
 
 /// One pass over the three texts. An error is the path of content that cannot be kept.
+#[derive(Default)]
 pub(super) struct Merge<'a> {
     nulls: Nulls,
     is_probe: bool,
@@ -38,15 +39,7 @@ impl<'a> Merge<'a> {
         nulls: Nulls,
         is_probe: bool,
     ) -> Result<Self, String> {
-        let mut merge = Self {
-            nulls,
-            is_probe,
-            names: Vec::new(),
-            text: Vec::new(),
-            doubts: Vec::new(),
-            dropped: None,
-            shortened: None,
-        };
+        let mut merge = Self { nulls, is_probe, ..Self::default() };
         merge.value(stored, known, new)?;
 
         // The offsets of doubts are compared with columns.

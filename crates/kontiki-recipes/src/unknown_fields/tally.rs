@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 use super::text::{self, DEPTH_MAX, POISON};
 
 /// Whether a `null` differs from an absent value.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Nulls {
+    #[default]
     Counted,
     Ignored,
 }

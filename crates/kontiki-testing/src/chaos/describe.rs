@@ -5,6 +5,7 @@
 
 use std::fmt::Write as _;
 
+use kontiki_types::key::LOCK_MARKER;
 use kontiki_types::lease::{Life, append_prefix, appended_key};
 use kontiki_types::read::{ReadData, Scan};
 use kontiki_types::txn::{Branch, Txn};
@@ -14,7 +15,6 @@ use kontiki_types::{
     Version, WriteReply, key,
 };
 
-use super::plan::LOCK_INFIX;
 use super::table_keys;
 use super::timeline::{Access, Event, Kind, seconds};
 
@@ -241,8 +241,8 @@ pub(super) fn delivery(asked: &Subscription, events: &[watch::Event]) -> Event {
 /// Returns the part of an internal key that a reader knows: the key itself, or the prefix of a
 /// lock's wait queue.
 pub(super) fn subject(internal: &[u8]) -> &[u8] {
-    let lock = internal.windows(LOCK_INFIX.len()).position(|part| part == LOCK_INFIX.as_bytes());
-    lock.map_or(internal, |at| &internal[..at + LOCK_INFIX.len()])
+    let lock = internal.windows(LOCK_MARKER.len()).position(|part| part == LOCK_MARKER.as_bytes());
+    lock.map_or(internal, |at| &internal[..at + LOCK_MARKER.len()])
 }
 
 /// Names an internal key.
@@ -251,7 +251,7 @@ pub(super) fn name(internal: &[u8]) -> String {
         key::split_internal(subject(internal)).unwrap_or((NamespaceId::DEFAULT, internal));
     let place =
         if namespace == NamespaceId::DEFAULT { String::new() } else { format!(" in {namespace}") };
-    match user.strip_suffix(LOCK_INFIX.as_bytes()) {
+    match user.strip_suffix(LOCK_MARKER.as_bytes()) {
         Some(lock) => format!("lock {}{place}", quoted(lock, '`', KEY_BYTES_MAX)),
         None => format!(
             "{}{place}",
@@ -262,7 +262,7 @@ pub(super) fn name(internal: &[u8]) -> String {
 
 pub(super) fn range(range: &KeyRange) -> String {
     let KeyRange { start, end } = range;
-    if range.is_one_key() || subject(start).ends_with(LOCK_INFIX.as_bytes()) {
+    if range.is_one_key() || subject(start).ends_with(LOCK_MARKER.as_bytes()) {
         name(start)
     } else if *end == key::prefix_end(start) || end.strip_suffix(b"\xff") == Some(start) {
         format!("prefix {}", name(start))

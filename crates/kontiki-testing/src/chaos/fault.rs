@@ -45,23 +45,6 @@ pub enum Fault {
 }
 
 impl Fault {
-    pub(super) const DEFAULT: [Self; 14] = [
-        Self::Crash,
-        Self::Restart,
-        Self::PowerCut,
-        Self::Partition,
-        Self::Delay,
-        Self::Pause,
-        Self::ClockJump,
-        Self::Split,
-        Self::LostReply,
-        Self::LostRequest,
-        Self::LateRequest,
-        Self::Refusal,
-        Self::LaggingWatch,
-        Self::Conflict,
-    ];
-
     /// Whether the fault hits one call and its caller, and not a machine.
     pub(super) fn hits_a_call(self) -> bool {
         self.needs_write()

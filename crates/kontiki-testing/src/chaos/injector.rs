@@ -1,6 +1,7 @@
 //! Records the calls of one client in the timeline, and injects the faults that wait for them.
 
 use std::collections::VecDeque;
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,7 +32,7 @@ const LAG_MS_MAX: u64 = 1_500;
 /// The number of recently read keys that are kept to recognise commits.
 const READ_KEYS_MAX: usize = 256;
 
-/// What the injectors of a run share.
+/// What the injectors, the nemesis and the workload of a run share.
 #[derive(Clone, Default)]
 pub(super) struct Observers {
     pub(super) traps: Arc<Mutex<Traps>>,
@@ -180,9 +181,15 @@ impl Injector {
         let injector = Arc::clone(&self);
         let actor = call.actor;
         let send = async move {
-            let mut sent = Sent { injector, actor, request: Some(request) };
+            let record = |request: R, outcome: Option<&_>| {
+                if let Some(event) = request.event(outcome) {
+                    injector.record(actor, event);
+                }
+            };
+            // A request enters the timeline with its outcome, or when its caller stops waiting.
+            let sent = DropGuard::new(request, |request| record(request, None));
             let outcome = send().await;
-            sent.end(Some(&outcome));
+            record(DropGuard::dismiss(sent), Some(&outcome));
             outcome
         };
 
@@ -290,26 +297,5 @@ impl Injector {
         self.horizons.lock().push((asked.range.clone(), oldest));
         sleep(Duration::from_millis(planned.dice.below(LAG_MS_MAX))).await;
         Err(Reject::VersionTooOld { version: Version(oldest.0 - 1), oldest }.into())
-    }
-}
-
-/// A request in flight. It enters the timeline with its outcome, or when its caller stops waiting.
-struct Sent<R: Request> {
-    injector: Arc<Injector>,
-    actor: Actor,
-    request: Option<R>,
-}
-
-impl<R: Request> Sent<R> {
-    fn end(&mut self, outcome: Option<&Result<R::Reply, CallError>>) {
-        if let Some(event) = self.request.take().and_then(|request| request.event(outcome)) {
-            self.injector.record(self.actor, event);
-        }
-    }
-}
-
-impl<R: Request> Drop for Sent<R> {
-    fn drop(&mut self) {
-        self.end(None);
     }
 }

@@ -11,6 +11,7 @@ use kontiki_types::{Bytes, NodeId, key};
 use parking_lot::Mutex;
 
 use super::fault::Fault;
+use super::injector::Observers;
 use super::plan::{Moment, Plan, Planned, Profile, STEP};
 use super::timeline::{Actor, Event, Kind, Timeline, seconds};
 use super::traps::{Traps, Triggered};
@@ -55,12 +56,8 @@ pub(super) struct Nemesis {
 }
 
 impl Nemesis {
-    pub(super) fn new(
-        plan: Plan,
-        profile: Profile,
-        traps: Arc<Mutex<Traps>>,
-        timeline: Arc<Timeline>,
-    ) -> Self {
+    pub(super) fn new(plan: Plan, profile: Profile, observers: Observers) -> Self {
+        let Observers { traps, timeline, .. } = observers;
         Self {
             waiting: plan.faults.into(),
             length_ms: plan.length_ms,

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
+use kontiki_types::key::LOCK_MARKER;
 use kontiki_types::{Bytes, key};
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
@@ -27,8 +28,6 @@ const TAKEOVER_MS: u64 = 4_000;
 const AFTERMATH_MS: u64 = 1_500;
 /// How much later the faults come in each further variation of a trial.
 const VARIATION_MS: u64 = 335;
-/// What the recipes put between the name of a lock and its wait queue.
-pub(super) const LOCK_INFIX: &str = kontiki_types::key::LOCK_MARKER;
 
 /// The faults that take a node out of service. They mostly follow each other, because little
 /// happens without a quorum.
@@ -48,6 +47,11 @@ const OTHERS: [(Fault, usize); 7] = [
 /// releases stay valid.
 const APPENDED: [(Fault, usize); 3] =
     [(Fault::LaggingWatch, 2), (Fault::Conflict, 2), (Fault::Cancellation, 3)];
+
+/// Returns every kind of fault.
+pub(super) fn kinds() -> impl Iterator<Item = Fault> {
+    OUTAGES.into_iter().chain(OTHERS.into_iter().chain(APPENDED).map(|(fault, _)| fault))
+}
 
 /// Identifies one run of a test.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -117,7 +121,7 @@ impl Site {
     pub(super) fn of(is_write: bool, internal: &[u8]) -> Self {
         let user = key::split_internal(internal).map_or(internal, |(_, user)| user);
         let word = user.split(|byte| !byte.is_ascii_alphabetic()).find(|word| !word.is_empty());
-        let is_lock = user.windows(LOCK_INFIX.len()).any(|part| part == LOCK_INFIX.as_bytes());
+        let is_lock = user.windows(LOCK_MARKER.len()).any(|part| part == LOCK_MARKER.as_bytes());
         Self { is_write, is_lock, word: word.unwrap_or_default().to_vec() }
     }
 }
@@ -336,9 +340,10 @@ mod tests {
     fn a_fault_keeps_its_aim_when_the_others_are_left_out() {
         let sites = [Site::of(true, b"a"), Site::of(true, b"b"), Site::of(false, b"b")].into();
         let profile = Profile { sites, ..Profile::default() };
-        for planned in Plan::draw(&Trial::whole(7), 2, &Fault::DEFAULT, &profile).faults {
+        let allowed = Vec::from_iter(kinds());
+        for planned in Plan::draw(&Trial::whole(7), 2, &allowed, &profile).faults {
             let trial = Trial { kept: Some(vec![planned.number]), ..Trial::whole(7) };
-            let alone = Plan::draw(&trial, 2, &Fault::DEFAULT, &profile);
+            let alone = Plan::draw(&trial, 2, &allowed, &profile);
             assert_eq!(
                 format!("{:?}", alone.faults),
                 format!("{:?}", [Planned { at_ms: 0, ..planned }])

@@ -233,13 +233,15 @@ impl Search {
         Report::new(&finding, self.save(&trial, &page::render(&finding)))
     }
 
+    /// Returns what tells this chaos test from the earlier ones of its test function.
+    fn position(&self, separator: char) -> String {
+        let count = self.earlier.len();
+        if count == 0 { String::new() } else { format!("{separator}{count}") }
+    }
+
     /// Returns the shell command that replays a trial.
     fn command(&self, trial: &Trial) -> String {
-        let position = if self.earlier.is_empty() {
-            String::new()
-        } else {
-            format!("@{}", self.earlier.len())
-        };
+        let position = self.position('@');
         let arguments = || std::env::args_os().map(|argument| quoted(&argument.to_string_lossy()));
         let program = match &self.test {
             Some(test) => {
@@ -262,11 +264,7 @@ impl Search {
         std::fs::create_dir_all(&folder)?;
 
         let name = self.name().replace(|char: char| !char.is_alphanumeric() && char != '_', "-");
-        let position = if self.earlier.is_empty() {
-            String::new()
-        } else {
-            format!("-{}", self.earlier.len())
-        };
+        let position = self.position('-');
         let path = folder.join(format!("{name}{position}-seed-{}.html", trial.seed));
         std::fs::write(&path, page)?;
         Ok(path)

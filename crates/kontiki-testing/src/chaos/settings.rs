@@ -14,7 +14,7 @@ use super::search::Options;
 use super::simulation::Script;
 use super::summary::Summary;
 use super::workload::{Closure, Operation, Program, boxed};
-use super::{search, simulation};
+use super::{plan, search, simulation};
 use crate::builder::{Builder, Outcome};
 
 /// The maximum number of rounds, and of callers on a node. More seeds find more than longer runs
@@ -83,7 +83,7 @@ impl Chaos {
             cluster: Builder::default(),
             seeds: 20,
             rounds: 1,
-            faults: Fault::DEFAULT.to_vec(),
+            faults: plan::kinds().filter(|fault| *fault != Fault::Cancellation).collect(),
             callers: 1,
             think_time: Duration::from_millis(1200),
             recovers_within: None,
@@ -254,18 +254,9 @@ impl<T: Debug + Send + 'static, S: Send + Sync + 'static> ChaosTest<T, S> {
     }
 
     fn search(self, check: Closure<Run<T, S>, ()>, prints: bool) -> Result<Summary, Report> {
-        let Settings {
-            cluster,
-            seeds,
-            rounds,
-            faults,
-            callers,
-            think_time,
-            recovers_within,
-            catch_up,
-            shrink_for,
-            setup,
-        } = self.chaos.settings;
+        let Chaos { settings, start } = self.chaos;
+        let Settings { seeds, rounds, callers, think_time, recovers_within, catch_up, .. } =
+            settings;
         if seeds == 0 {
             return Err(Report::plain("a chaos test with 0 seeds; give at least 1"));
         }
@@ -290,15 +281,10 @@ impl<T: Debug + Send + 'static, S: Send + Sync + 'static> ChaosTest<T, S> {
             )));
         }
 
-        let options = Options {
-            first_seed: cluster.seed,
-            seeds,
-            catch_up,
-            shrink_for: shrink_for.unwrap_or(Duration::MAX),
-            prints,
-        };
-        let program =
-            Program { start: self.chaos.start, operate: self.operate, callers, think_time };
+        let Settings { cluster, faults, shrink_for, setup, .. } = settings;
+        let shrink_for = shrink_for.unwrap_or(Duration::MAX);
+        let options = Options { first_seed: cluster.seed, seeds, catch_up, shrink_for, prints };
+        let program = Program { start, operate: self.operate, callers, think_time };
         let script = Script { setup, check, faults, rounds, recovers_within };
         search::run(
             options,

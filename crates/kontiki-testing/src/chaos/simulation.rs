@@ -6,15 +6,14 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::pin::Pin;
+use std::mem::DropGuard;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::future::LocalBoxFuture;
 use kontiki_client::{Client, ClientOptions};
 use kontiki_server::Node;
-use kontiki_types::PartitionId;
+use kontiki_types::{NodeId, PartitionId};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::{sleep, timeout};
@@ -80,12 +79,7 @@ where
         script,
         trial: trial.clone(),
         within: builder.within,
-        workload: Arc::new(Workload::new(
-            program,
-            trial.seed,
-            Arc::clone(&observers.timeline),
-            Arc::clone(&observers.traps),
-        )),
+        workload: Arc::new(Workload::new(program, trial.seed, observers.clone())),
         observers,
         trace: Mutex::default(),
         check_from_ms: Mutex::default(),
@@ -115,15 +109,27 @@ impl<T: Debug + 'static, S: 'static> Simulation<T, S> {
     /// Gives a node that has just started a client with faults, and starts the workload beside it.
     fn embed(&self, mut node: Node) -> Arc<Node> {
         self.observers.expiry.lock().note_start(node.id());
-        let injector = Injector::new(Some(node.id()), self.observers.clone());
-        let seed = mix(self.trial.seed, &format!("client of {} at {}", node.id(), clock::now_ms()));
-        let options = ClientOptions { seed: Some(seed), ..ClientOptions::default() };
-        node.set_client(node.client().rpc().intercepted(Arc::new(injector), &options));
+        let name = format!("client of {} at {}", node.id(), clock::now_ms());
+        node.set_client(self.intercepted(&node.client(), Some(node.id()), &name));
 
         let node = Arc::new(node);
         let task = Box::pin(Arc::clone(&self.workload).run(Arc::clone(&node)));
-        tokio::task::spawn_local(InRuntime { task, runtime: Handle::current() });
+        // The local task is dropped in its runtime's context, as other tasks are. A destructor that
+        // spawns would otherwise panic when its process dies.
+        let runtime = Handle::current();
+        let mut task = DropGuard::new(task, move |task| {
+            let _entered = runtime.enter();
+            drop(task);
+        });
+        tokio::task::spawn_local(async move { task.as_mut().await });
         node
+    }
+
+    /// Returns a client whose calls pass through an injector. Its seed derives from `name`.
+    fn intercepted(&self, client: &Client, node: Option<NodeId>, name: &str) -> Client {
+        let seed = Some(mix(self.trial.seed, name));
+        let options = ClientOptions { seed, ..ClientOptions::default() };
+        client.rpc().intercepted(Arc::new(Injector::new(node, self.observers.clone())), &options)
     }
 
     async fn direct(&self, cluster: Cluster) -> Outcome {
@@ -162,12 +168,7 @@ impl<T: Debug + 'static, S: 'static> Simulation<T, S> {
     async fn inject_faults(&self, cluster: &Cluster) {
         let profile = self.observers.traps.lock().profile.clone();
         let plan = Plan::draw(&self.trial, self.script.rounds, &self.script.faults, &profile);
-        let nemesis = Arc::new(Mutex::new(Nemesis::new(
-            plan,
-            profile,
-            Arc::clone(&self.observers.traps),
-            Arc::clone(&self.observers.timeline),
-        )));
+        let nemesis = Arc::new(Mutex::new(Nemesis::new(plan, profile, self.observers.clone())));
         loop {
             let nemesis = Arc::clone(&nemesis);
             if cluster.order(move |stage| nemesis.lock().step(stage)).await {
@@ -264,13 +265,7 @@ impl<T: Debug + 'static, S: 'static> Simulation<T, S> {
 
     async fn check(&self, cluster: Cluster) -> Outcome {
         let connected = connect(&cluster).await?;
-        let options = ClientOptions {
-            seed: Some(mix(self.trial.seed, "client of the check")),
-            ..ClientOptions::default()
-        };
-        let client = connected
-            .rpc()
-            .intercepted(Arc::new(Injector::new(None, self.observers.clone())), &options);
+        let client = self.intercepted(&connected, None, "client of the check");
         client.refresh_map().await?;
 
         let records = std::mem::take(&mut *self.workload.records.lock());
@@ -352,27 +347,5 @@ async fn observe(cluster: Cluster, timeline: Arc<Timeline>) {
             }
         }
         sleep(LOOK_EVERY).await;
-    }
-}
-
-/// A local task that is dropped in its runtime's context, as other tasks are. A destructor that
-/// spawns would otherwise panic when its process dies.
-struct InRuntime {
-    task: LocalBoxFuture<'static, ()>,
-    runtime: Handle,
-}
-
-impl Future for InRuntime {
-    type Output = ();
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        self.task.as_mut().poll(context)
-    }
-}
-
-impl Drop for InRuntime {
-    fn drop(&mut self) {
-        let _entered = self.runtime.enter();
-        self.task = Box::pin(async {});
     }
 }

@@ -22,13 +22,10 @@ pub struct Summary {
     succeeded: u64,
     failed: u64,
     faults: BTreeMap<Fault, u64>,
-    #[serde(default)]
     notes: BTreeMap<String, u64>,
     /// The seeds whose check passed only after a wait, each with its first failure.
-    #[serde(default)]
     late: BTreeMap<u64, String>,
     /// What to say about a service that ends by refusing its operations.
-    #[serde(default)]
     refusal: Option<String>,
 }
 

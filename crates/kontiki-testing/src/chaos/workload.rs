@@ -15,6 +15,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
 
 use super::history::{End, Record};
+use super::injector::Observers;
 use super::timeline::{ACTOR, Actor, Event, Kind, Timeline, seconds};
 use super::traps::{Traps, Triggered};
 use crate::builder::{Outcome, millis, with_sources};
@@ -125,12 +126,8 @@ pub(super) struct Workload<T, S> {
 }
 
 impl<T: Debug, S> Workload<T, S> {
-    pub(super) fn new(
-        program: Program<T, S>,
-        seed: u64,
-        timeline: Arc<Timeline>,
-        traps: Arc<Mutex<Traps>>,
-    ) -> Self {
+    pub(super) fn new(program: Program<T, S>, seed: u64, observers: Observers) -> Self {
+        let Observers { traps, timeline, .. } = observers;
         let phase = watch::Sender::new(Phase::Setup);
         Self {
             program,

@@ -35,9 +35,6 @@ impl Cluster {
     /// Cuts the links between `these` and `those` machines; messages in flight are lost. Other
     /// links stay as they are: the test's clients still reach a leader that is cut off from the
     /// other nodes, unless [`Machine::Test`] is among `those`.
-    ///
-    /// # Errors
-    /// There is no such node.
     pub async fn partition<A: Into<Machine>, B: Into<Machine>>(
         &self,
         these: impl IntoIterator<Item = A>,
@@ -48,9 +45,6 @@ impl Cluster {
 
     /// Cuts the links `from` these machines `to` those; messages in the other direction still
     /// arrive.
-    ///
-    /// # Errors
-    /// There is no such node.
     pub async fn partition_one_way<A: Into<Machine>, B: Into<Machine>>(
         &self,
         from: impl IntoIterator<Item = A>,
@@ -61,9 +55,6 @@ impl Cluster {
 
     /// Holds back messages between `these` and `those` machines until the network is healed, and
     /// then delivers them all at once.
-    ///
-    /// # Errors
-    /// There is no such node.
     pub async fn hold<A: Into<Machine>, B: Into<Machine>>(
         &self,
         these: impl IntoIterator<Item = A>,
@@ -75,9 +66,6 @@ impl Cluster {
     /// Delays each message between `these` and `those` machines by a random time of up to
     /// `at_most`, in whole milliseconds. The order of messages changes only between connections,
     /// not inside one.
-    ///
-    /// # Errors
-    /// There is no such node.
     pub async fn delay<A: Into<Machine>, B: Into<Machine>>(
         &self,
         these: impl IntoIterator<Item = A>,
@@ -96,9 +84,6 @@ impl Cluster {
 
     /// Gives each message between two nodes a latency in this range, for good. Do not use
     /// [`Cluster::delay`] on the same link.
-    ///
-    /// # Errors
-    /// There is no such node.
     pub async fn set_latency(
         &self,
         one: NodeId,
@@ -117,9 +102,6 @@ impl Cluster {
 
     /// Loses one in `one_in` messages between `these` and `those` machines. The simulated network
     /// does not retransmit, so a loss stalls its connection until keep-alives close it.
-    ///
-    /// # Errors
-    /// There is no such node.
     pub async fn lose<A: Into<Machine>, B: Into<Machine>>(
         &self,
         these: impl IntoIterator<Item = A>,
@@ -131,9 +113,6 @@ impl Cluster {
     }
 
     /// Cuts a machine off from all others, including the test's.
-    ///
-    /// # Errors
-    /// There is no such node.
     pub async fn isolate(&self, machine: impl Into<Machine>) -> Result<(), Error> {
         let machine = machine.into();
         self.partition([machine], self.machines().into_iter().filter(|other| *other != machine))

@@ -5,7 +5,7 @@ use std::time::Duration;
 use kontiki_types::{Error, ErrorKind, NodeId};
 use tokio::time::sleep;
 
-use super::Cluster;
+use super::{Cluster, not_running};
 use crate::host::{Death, Hang, Pace};
 use crate::links::{How, Trouble};
 use crate::{clock, process};
@@ -28,9 +28,6 @@ pub enum DiskFault {
 impl Cluster {
     /// Kills a node's process, if it is running. The machine's page cache keeps everything that the
     /// process wrote, synced or not. Its peers see their connections close.
-    ///
-    /// # Errors
-    /// There is no such node.
     pub async fn crash(&self, node: impl Into<NodeId>) -> Result<(), Error> {
         self.end([node.into()], Death::Killed, false, "is killed").await
     }
@@ -38,9 +35,6 @@ impl Cluster {
     /// Cuts the power of a node's machine. Unsynced data is lost or torn. Peers are not notified,
     /// not even by a closed connection. If the process was already dead, the machine still loses
     /// its page cache.
-    ///
-    /// # Errors
-    /// There is no such node.
     pub async fn power_cut(&self, node: impl Into<NodeId>) -> Result<(), Error> {
         self.end([node.into()], Death::PowerCut, true, "loses its power").await
     }
@@ -54,9 +48,6 @@ impl Cluster {
     /// Starts a node's process, killing it first if it is running. Resolves when the node begins to
     /// start. Client calls wait for the node automatically. To wait explicitly, use
     /// [`Cluster::ready`].
-    ///
-    /// # Errors
-    /// There is no such node.
     pub async fn restart(&self, node: impl Into<NodeId>) -> Result<(), Error> {
         let index = self.index(node)?;
         self.order(move |stage| {
@@ -81,9 +72,6 @@ impl Cluster {
     /// Freezes a node's machine for `duration`, in whole milliseconds. It neither sends nor
     /// receives, and its disk does not respond, but its timers keep running. Resolves when the
     /// freeze ends. To stop its code too, use [`Cluster::pause`].
-    ///
-    /// # Errors
-    /// There is no such node.
     pub async fn freeze(&self, node: impl Into<NodeId>, duration: Duration) -> Result<(), Error> {
         let index = self.index(node)?;
         let trouble = Trouble { from: 1 << index, to: !(1 << index), how: How::Held };
@@ -120,10 +108,7 @@ impl Cluster {
             let until_us = clock::now_us()
                 .saturating_add(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX));
             if !process::pause(&host, until_us) {
-                return Err(Error::new(
-                    ErrorKind::Unavailable,
-                    format!("{} does not run; restart it first", host.node),
-                ));
+                return Err(not_running(&host));
             }
             stage.tell(format!("{} is paused for {duration:?}", host.node));
             Ok(())
@@ -162,9 +147,6 @@ impl Cluster {
 /// Disk faults.
 impl Cluster {
     /// Makes the disk of a node slow: each operation takes up to `at_most`, in whole milliseconds.
-    ///
-    /// # Errors
-    /// There is no such node.
     pub async fn slow_disk(&self, node: impl Into<NodeId>, at_most: Duration) -> Result<(), Error> {
         let host = self.host(node)?;
         let ms = u64::try_from(at_most.as_millis()).unwrap_or(u64::MAX);
@@ -176,9 +158,6 @@ impl Cluster {
     /// Leaves only `room_bytes` of free space on the disk of a node's raft log. Once that is used
     /// up, writes fail as on a full disk. The log can still use its few preallocated segments of
     /// 256 KiB each.
-    ///
-    /// # Errors
-    /// There is no such node.
     pub async fn full_disk(&self, node: impl Into<NodeId>, room_bytes: u64) -> Result<(), Error> {
         let host = self.host(node)?;
         self.shared.story.tell(format!("the disk of {} has {room_bytes} bytes left", host.node));
@@ -188,9 +167,6 @@ impl Cluster {
 
     /// Erases a node's disk, killing its process first if it is running. After
     /// [`Cluster::restart`], it rejoins automatically as a new node.
-    ///
-    /// # Errors
-    /// There is no such node.
     pub async fn wipe(&self, node: impl Into<NodeId>) -> Result<(), Error> {
         let index = self.index(node)?;
         self.order(move |stage| {
@@ -205,9 +181,6 @@ impl Cluster {
 
     /// Makes the next call of this kind on a node's disk fail. The node may stop, and then reports
     /// that in its status. Restart it with [`Cluster::restart`], as an operator would.
-    ///
-    /// # Errors
-    /// There is no such node.
     pub async fn fail_disk(&self, node: impl Into<NodeId>, fault: DiskFault) -> Result<(), Error> {
         let host = self.host(node)?;
         self.shared.story.tell(format!("{} gets an error from its disk: {fault:?}", host.node));
@@ -222,9 +195,6 @@ impl Cluster {
 
     /// Makes the calls of this kind on a node's disk hang until [`Cluster::repair_disk`]. The node
     /// keeps running.
-    ///
-    /// # Errors
-    /// There is no such node.
     pub async fn hang_disk(&self, node: impl Into<NodeId>, hang: Hang) -> Result<(), Error> {
         let host = self.host(node)?;
         self.shared.story.tell(format!("the disk of {} hangs: {hang:?}", host.node));
@@ -234,9 +204,6 @@ impl Cluster {
 
     /// Ends the faults of a node's disk: it has its normal speed and free space again, hanging
     /// calls return, and pending errors are cancelled. Lost data stays lost.
-    ///
-    /// # Errors
-    /// There is no such node.
     pub async fn repair_disk(&self, node: impl Into<NodeId>) -> Result<(), Error> {
         let host = self.host(node)?;
         self.shared.story.tell(format!("the disk of {} is repaired", host.node));
@@ -255,9 +222,6 @@ impl Cluster {
 /// code in the node's process. Otherwise only the node sees the fault.
 impl Cluster {
     /// Moves a node's wall clock forward by `by_ms`, or back if `by_ms` is negative.
-    ///
-    /// # Errors
-    /// There is no such node.
     pub async fn jump_clock(&self, node: impl Into<NodeId>, by_ms: i64) -> Result<(), Error> {
         let host = self.host(node)?;
         self.shared.story.tell(format!("the clock of {} jumps by {by_ms} ms", host.node));
@@ -267,9 +231,6 @@ impl Cluster {
 
     /// Makes a node's wall clock run too fast by `ppm` parts per million, or too slow if that is
     /// negative. 0 ends the drift but keeps the accumulated offset.
-    ///
-    /// # Errors
-    /// There is no such node.
     pub async fn drift_clock(&self, node: impl Into<NodeId>, ppm: i64) -> Result<(), Error> {
         let host = self.host(node)?;
         self.shared.story.tell(format!("the clock of {} is wrong by {ppm} ppm", host.node));

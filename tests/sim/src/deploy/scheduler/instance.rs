@@ -49,11 +49,8 @@ impl Instance {
     /// Prepares a new process, which the caller then starts.
     pub(super) fn prepare(&mut self, plan: &Plan, dice: &mut Dice) {
         let is_unreachable = self.release.defect == Some(Defect::Unreachable);
-        self.host.advertise(if is_unreachable {
-            format!("{}:7777", self.name)
-        } else {
-            self.address()
-        });
+        let addr = if is_unreachable { format!("{}:7777", self.name) } else { self.address() };
+        self.host.reconfigure(|node| node.advertise(addr));
 
         let now = clock::now_ms();
         let fails_at_ms = match self.release.defect {
