@@ -219,8 +219,32 @@ impl From<&Location> for Location {
     }
 }
 
-impl<P: AsRef<Path>> From<P> for Location {
-    fn from(path: P) -> Self {
-        Self::directory(path.as_ref())
+impl From<PathBuf> for Location {
+    fn from(path: PathBuf) -> Self {
+        Self::directory(path)
+    }
+}
+
+impl From<&PathBuf> for Location {
+    fn from(path: &PathBuf) -> Self {
+        Self::directory(path)
+    }
+}
+
+impl From<&Path> for Location {
+    fn from(path: &Path) -> Self {
+        Self::directory(path)
+    }
+}
+
+impl From<String> for Location {
+    fn from(path: String) -> Self {
+        Self::directory(path)
+    }
+}
+
+impl From<&str> for Location {
+    fn from(path: &str) -> Self {
+        Self::directory(path)
     }
 }

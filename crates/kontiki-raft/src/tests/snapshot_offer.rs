@@ -148,7 +148,7 @@ async fn a_snapshot_of_what_is_in_the_log_is_not_needed() {
     let answer = answer_to(&cluster, Envelope { payload: asked.encode(), ..offer }).await;
     assert!(matches!(answer, Down::Have { .. }), "{answer:?}");
     assert!(
-        follower.progress().applied().0 < Some(last),
+        follower.progress().applied().0 < Some(last.into()),
         "no majority has acknowledged it, so that it cannot be applied"
     );
 

@@ -56,7 +56,7 @@ impl Survivor {
         let dir = env.data_dirs.open(path)?;
         let identity = Identity::load(dir.as_ref())?;
         let engine = dir.engine(&RocksOptions::default())?;
-        let log = open_log(dir.as_ref(), path)?;
+        let log = open_log(dir.as_ref())?;
         let offline = Offline::open(log, identity.store, LogOptions::default(), engine)?;
         Ok(Self { identity, offline, opened_ms: (env.wall_ms)(), dir })
     }
@@ -93,8 +93,8 @@ impl Survivor {
             stage.install()?;
         }
 
-        let damaged = open_log(env.data_dirs.open(damaged)?.as_ref(), path)?;
-        let log = open_log(dir.as_ref(), path)?;
+        let damaged = open_log(env.data_dirs.open(damaged)?.as_ref())?;
+        let log = open_log(dir.as_ref())?;
         let identity = identity.map_or_else(|| infer_identity(damaged.as_ref(), &engine), Ok)?;
         let (offline, salvaged) =
             Offline::salvage(damaged.as_ref(), log, (identity.store, identity.node), engine, gaps)?;
@@ -177,8 +177,8 @@ impl Survivor {
     }
 }
 
-fn open_log(dir: &dyn DataDir, path: &Path) -> Result<Arc<dyn Disk>, Fault> {
-    let action = format!("opening the raft log in {}", path.display());
+fn open_log(dir: &dyn DataDir) -> Result<Arc<dyn Disk>, Fault> {
+    let action = format!("opening the raft log in {}", dir.path().display());
     dir.log().map_err(|error| Fault::io(action, error))
 }
 

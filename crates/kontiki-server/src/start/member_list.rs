@@ -278,10 +278,11 @@ mod tests {
 
     use super::*;
 
-    use crate::base::options::Naming;
+    /// `finds_itself` and `is_list_plain`.
+    type Naming = (bool, bool);
 
-    const NUMBERED: Naming = Naming { finds_itself: true, is_list_plain: false };
-    const PLAIN: Naming = Naming { finds_itself: true, is_list_plain: true };
+    const NUMBERED: Naming = (true, false);
+    const PLAIN: Naming = (true, true);
 
     fn options(listen: &str, advertise: Option<&str>, members: &[&str]) -> NodeOptions {
         NodeOptions {
@@ -295,7 +296,8 @@ mod tests {
 
     fn list(advertise: &str, members: &[&str], naming: Naming) -> MemberList {
         MemberList::of(&mut NodeOptions {
-            naming,
+            finds_itself: naming.0,
+            is_list_plain: naming.1,
             ..options("0.0.0.0:1", Some(advertise), members)
         })
         .expect("valid")
@@ -320,7 +322,7 @@ mod tests {
         for listen in ["0.0.0.0:1", "127.0.0.1:1"] {
             let mut given = options(listen, None, &["a:1", "b:1"]);
             assert!(MemberList::of(&mut given).expect("valid").is_none() && given.node_id == FIRST);
-            given.naming = PLAIN;
+            (given.finds_itself, given.is_list_plain) = PLAIN;
             let refused = MemberList::of(&mut given).expect_err("refused").to_string();
             assert!(refused.contains("set advertise"), "{refused}");
         }
@@ -328,9 +330,10 @@ mod tests {
 
     #[test]
     fn an_ambiguous_list_is_refused() {
-        let refused = |members: &[&str], naming| {
+        let refused = |members: &[&str], (finds_itself, is_list_plain)| {
             MemberList::of(&mut NodeOptions {
-                naming,
+                finds_itself,
+                is_list_plain,
                 ..options("0.0.0.0:1", Some("a:1"), members)
             })
             .expect_err("refused")
@@ -338,10 +341,7 @@ mod tests {
         };
         assert!(refused(&["a:1", "b:1", "a:1"], PLAIN).contains("twice"));
         assert!(refused(&["a:1", "A.:1"], NUMBERED).contains("twice, spelt differently"));
-        assert!(
-            refused(&["a:1"], Naming { finds_itself: false, ..PLAIN })
-                .contains("leave node_id out")
-        );
+        assert!(refused(&["a:1"], (false, true)).contains("leave node_id out"));
     }
 
     #[test]

@@ -115,7 +115,7 @@ impl Node {
     /// absorb the right one, and then unseals the right one. Does nothing if the left partition is
     /// itself sealed for a merge.
     pub(crate) fn give_up(&mut self, right: PartitionId) {
-        let Some(seal) = self.machines[&right].seal() else { return };
+        let Some(seal) = self.machines[&right].reader().seal() else { return };
         let left = self.machines.get(&seal.into.partition).map(Machine::descriptor);
         if let Some(left) = left.filter(|left| left.epoch == seal.into.epoch) {
             let mut descriptor = Descriptor::clone(&left);

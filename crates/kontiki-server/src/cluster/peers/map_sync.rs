@@ -19,14 +19,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use kontiki_client::rpc::EndpointExt as _;
 use kontiki_client::rpc::request::{GetMap, GetStatus};
-use kontiki_client::{Client, Dial};
+use kontiki_client::{Client, ClientOptions, Dial};
 use kontiki_raft::{Dormancy, Members as _};
 use kontiki_types::problem::{Problem, Severity, code};
 use kontiki_types::{CallError, ClusterId, NodeId, PartitionId, PartitionMap};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use crate::base::remote::remote;
 use crate::directory::members;
 use crate::state::{Disk, KnownPeers, MapCopy, Network, OwnIdentity, Problems, Replicas, Standing};
 
@@ -179,10 +181,7 @@ async fn ask(fetcher: &Fetcher, suspected: bool, round: usize) {
         if maps >= MAPS_PER_SUSPICION && !of_holders.contains(&addr) {
             continue;
         }
-        // Only a node of this cluster answers. All clusters use the same ids for nodes, partitions
-        // and replicas, so another's map would make this node delete its replicas, or conclude that
-        // it has been replaced.
-        match fetcher.network.ask(&addr, GetMap, REQUEST_TIMEOUT).await {
+        match map_at(&addr, &fetcher.network.dial, fetcher.own.identity().cluster).await {
             Ok(told) if !told.partitions.is_empty() && hear_unless_forked(fetcher, &told).await => {
                 if !suspected {
                     return;
@@ -264,6 +263,19 @@ pub(crate) fn older_copy(node: NodeId) -> Problem {
                   volumes; if those are lost, or you mean to go back, follow \
                   docs/operate/backup.md#restore-volume-snapshots";
     Problem::new(code::TWO_CLUSTERS, Severity::Critical, summary, remedy).on(node)
+}
+
+/// Fetches the map from the node at `addr`, provided that the node belongs to this cluster. All
+/// clusters use the same ids for nodes, partitions and replicas. Another cluster's map would make
+/// this node delete its replicas, or conclude that it has been replaced.
+async fn map_at(
+    addr: &str,
+    dial: &Arc<dyn Dial>,
+    cluster: ClusterId,
+) -> Result<PartitionMap, CallError> {
+    remote(dial, addr, Some(cluster), &ClientOptions::default())?
+        .send(GetMap, REQUEST_TIMEOUT)
+        .await
 }
 
 #[cfg(test)]

@@ -58,7 +58,7 @@ impl Loader {
         let level = small_file::level(dir.as_ref(), IDENTITY_FILE)?;
         let engine = dir
             .engine(&RocksOptions { block_cache_bytes: CACHE_BYTES, ..RocksOptions::default() })?;
-        let log = super::open_log(dir.as_ref(), path)?;
+        let log = super::open_log(dir.as_ref())?;
         let offline = Offline::open(log, identity.store, LogOptions::default(), engine)?;
         match begin(offline, identity.node, Version::from_ms((env.wall_ms)())) {
             Ok(_) if level < Level::OLDEST => Err(storage(format!(

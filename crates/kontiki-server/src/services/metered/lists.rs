@@ -8,15 +8,14 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use http_body::{Body as HttpBody, Frame};
-use kontiki_proto::FILE_DESCRIPTOR_SET;
 use kontiki_proto::wire::{ITEM_BYTES, Lists, Schema};
+use kontiki_proto::{FILE_DESCRIPTOR_SET, error};
 use kontiki_types::limits::{self, MESSAGE_BYTES_MAX, REQUEST_ITEMS_MAX};
 use kontiki_types::{CallError, Reject};
 use tonic::Status;
 use tonic::body::Body;
 
 use super::{PREFIX_BYTES, Upload};
-use crate::services::failed;
 use crate::state::buffers::SMALL_REQUEST_BYTES_MAX;
 
 pub(super) static SCHEMA: LazyLock<Schema> = LazyLock::new(|| Schema::new(FILE_DESCRIPTOR_SET));
@@ -84,7 +83,8 @@ impl HttpBody for Checked {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = &mut *self;
         loop {
-            if let Some(message) = this.take().map_err(failed).transpose() {
+            if let Some(message) = this.take().map_err(|error| error::to_status(&error)).transpose()
+            {
                 return Poll::Ready(Some(message.map(Frame::data)));
             }
             let data = match ready!(Pin::new(&mut this.body).poll_frame(cx)) {

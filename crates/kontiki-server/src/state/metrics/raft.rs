@@ -1,5 +1,7 @@
 //! The metrics of the Raft log and of snapshots, which each scrape reads from the groups.
 
+use std::time::Duration;
+
 use kontiki_raft::Groups;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;

@@ -115,7 +115,7 @@ fn a_load_that_fails_or_is_dropped_can_be_repeated() {
 fn an_engine_that_lacks_a_partition_is_refused() {
     let engine = MemoryEngine::new();
     for descriptor in initial_partitions(&[Bytes::from("m")], &[NodeId(1)]).into_iter().rev() {
-        let refused = Load::begin(engine.clone(), ABOVE).expect_err("some keys have no replica");
+        let refused = Load::begin(engine.clone(), ABOVE).err().expect("some keys have no replica");
         assert!(refused.to_string().contains("no replica here"), "{refused}");
         Machine::create(engine.clone(), descriptor, ReplicaId(1)).expect("creates");
     }
