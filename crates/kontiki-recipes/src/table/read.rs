@@ -355,7 +355,15 @@ impl RawTable {
         entry_key: &'a Bytes,
     ) -> Boxed<'a, Option<Row>> {
         Box::pin(async move {
-            let look_up = async |tx: &mut Transaction| self.look_up_in(tx, index, entry_key).await;
+            let look_up = async |tx: &mut Transaction| {
+                let row = self.look_up_in(tx, index, entry_key).await?;
+                // A row that has the value is the only one, however old its entry is. The entry's
+                // partition then needs no quorum.
+                if row.is_some() {
+                    tx.forget_read(entry_key);
+                }
+                Ok(row)
+            };
             transact_reading(&self.client, [entry_key, &self.schema_key], look_up).await
         })
     }
