@@ -118,7 +118,9 @@ impl Deletion {
             }
         }
 
-        let error = ended.err().or(self.undecodable.into_inner());
+        // A row may have been corrected after a run that did not commit.
+        let undecodable = self.undecodable.into_inner().filter(|_| !self.kept.is_empty());
+        let error = ended.err().or(undecodable);
         error.map_or(Ok(self.deleted), |error| Err(after_rows(error, self.deleted, "deleted")))
     }
 
