@@ -11,7 +11,7 @@ use kontiki_raft::{HistoryOptions, LogRetention, RaftOptions, SnapshotOptions};
 use kontiki_storage::engine::RocksOptions;
 use kontiki_storage::log::LogOptions;
 use kontiki_types::address::{of_https, without_url};
-use kontiki_types::limits::{self, NODES_MAX, PARTITIONS_MAX};
+use kontiki_types::limits::{self, NODES_MAX, PARTITIONS_MAX, REPLICAS_MAX};
 use kontiki_types::partition::even_boundaries;
 use kontiki_types::replication::check_factor;
 use kontiki_types::{Bytes, Error, ErrorKind, Level, NodeId, Reject};
@@ -388,8 +388,8 @@ impl NodeOptions {
         self.join.iter().try_for_each(|address| reachable("join", address))?;
         check_zone("zone", &self.zone)?;
         check_zone("leader_zone", &self.leader_zone)?;
-        if let Err(Reject::Invalid { reason }) = check_factor(self.replicas) {
-            return Err(config(reason));
+        if !(1..=REPLICAS_MAX).contains(&self.replicas) {
+            self.check_replicas()?;
         }
         if self.dead_after < DEAD_AFTER_MIN {
             let given = self.dead_after.as_millis();
@@ -400,6 +400,15 @@ impl NodeOptions {
             )));
         }
         Ok(())
+    }
+
+    /// Also refuses an even number. Only a new node must pass this, because any other has its
+    /// cluster's number.
+    pub(crate) fn check_replicas(&self) -> Result<(), Error> {
+        match check_factor(self.replicas) {
+            Err(Reject::Invalid { reason }) => Err(config(reason)),
+            _ => Ok(()),
+        }
     }
 
     fn check_partitions(&self) -> Result<(), Error> {

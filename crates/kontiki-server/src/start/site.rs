@@ -316,6 +316,9 @@ async fn open_dir(env: &Env, options: &NodeOptions, finds_itself: bool) -> Resul
             readmitted = Readmitted::resume(dir.as_ref())?;
         }
 
+        if known.is_none() && readmitted.is_none() {
+            options.check_replicas()?;
+        }
         let has_list = finds_itself || !options.members.is_empty() || !options.join.is_empty();
         if options.expects_others && !has_list && known.is_none() && readmitted.is_none() {
             return Err(config(

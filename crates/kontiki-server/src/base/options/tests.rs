@@ -44,7 +44,7 @@ fn nonsense_is_named_with_its_value_and_a_way_out() {
     let cases: Vec<(NodeOptions, &[&str])> = vec![
         (NodeOptions::default(), &["data_dir is not set"]),
         (NodeOptions { node_id: NodeId(0), ..lone() }, &["node_id is 0"]),
-        (NodeOptions { replicas: 2, ..lone() }, &["replicas is 2", "give 1 or 3"]),
+        (NodeOptions { replicas: 9, ..lone() }, &["replicas is 9", "give 3 or 5"]),
         (
             NodeOptions { cluster_name: "n".repeat(129), ..lone() },
             &["cluster_name has 129 bytes", "at most 128"],

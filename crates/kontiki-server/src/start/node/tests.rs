@@ -48,7 +48,7 @@ async fn sizes_are_reported_as_unverified_while_the_allowance_is_spent() {
     node.ready(PATIENCE).await.expect("ready");
     let client = Client::connect([node.addr()]).await.expect("connects").with_timeout(PATIENCE);
     let tenant = client.create_namespace("tenant", QuotaChange::default()).await.expect("created");
-    let allowances = [&node.parts.this.meters.allowance, node.parts.this.usage.allowance];
+    let allowances = [&node.parts.this.meters.allowance, &node.parts.this.usage.allowance];
 
     // After overwrites, the bytes written cannot confirm a sample.
     allowances.iter().for_each(|allowance| allowance.spend(100_000_000_000));
@@ -68,4 +68,18 @@ async fn sizes_are_reported_as_unverified_while_the_allowance_is_spent() {
     };
     timeout(PATIENCE, verified).await.expect("both sizes are verified");
     node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_even_number_of_replicas_stops_only_a_new_node() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let builder = || Node::builder(folder.path().join("node")).listen("127.0.0.1:0");
+    let refused = builder().replicas(2).start().await.expect_err("it would found a cluster");
+    assert!(refused.message().contains("give 1 or 3"), "{refused}");
+
+    for replicas in [3, 2] {
+        let node = builder().replicas(replicas).start().await.expect("starts");
+        node.ready(PATIENCE).await.expect("ready");
+        node.stop().await;
+    }
 }
