@@ -16,13 +16,13 @@ use crate::base::env::DataDir;
 use crate::base::layout::{
     ACCESS_FILE, CLOSED_FILE, DEPARTURE_FILE, FORMER_PREFIX, IDENTITY_FILE, JOINING_FILE,
     LINEAGE_FILE, MEMBERS_FILE, OPENED_FILE, PEERS_FILE, READMITTED_FILE, RESTORED_FILE,
-    STARTS_FILE, new_name,
+    RIVALS_FILE, STARTS_FILE, new_name,
 };
 use crate::base::small_file::{self, file_error, io_error};
 use crate::directory::identity::Identity;
 
 /// The small files that belong to one node, in the order in which they are moved.
-const FILES: [&str; 11] = [
+const FILES: [&str; 12] = [
     JOINING_FILE,
     STARTS_FILE,
     LINEAGE_FILE,
@@ -31,6 +31,7 @@ const FILES: [&str; 11] = [
     CLOSED_FILE,
     MEMBERS_FILE,
     PEERS_FILE,
+    RIVALS_FILE,
     RESTORED_FILE,
     DEPARTURE_FILE,
     IDENTITY_FILE,
