@@ -309,7 +309,8 @@ impl NodeService {
             let asked = convert::txn_of(request).map_err(failed)?;
             let adds = Adds::of(&asked.body);
             if let Some(route) = asked.route {
-                if !keeps_marks {
+                // No table is marked while a node announces a lower level.
+                if !keeps_marks && self.local.this().level.known() >= Level::TABLE_MARKS {
                     Box::pin(self.remove_table_marks(&asked.body, time)).await?;
                 }
                 let (branch, reply) =
