@@ -253,8 +253,8 @@ impl Plan {
         }
         if plan.rows == 0 {
             return Err(usage(format!(
-                "the backup has no key under `{shown}` in the namespace {namespace}; nothing was \
-                 changed"
+                "the backup has no key under `{shown}` in the namespace {namespace}, or only \
+                 expired ones; nothing was changed"
             )));
         }
         Ok(plan)
