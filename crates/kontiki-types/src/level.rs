@@ -41,7 +41,8 @@ use std::sync::atomic::{AtomicU8, Ordering};
 
 use serde::{Deserialize, Serialize};
 
-/// A set of commands and formats. Each level includes all lower ones.
+/// The cluster's version: the commands and formats that its nodes use. Each level includes all
+/// lower ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[doc(alias = "cluster_version")]
 pub struct Level(pub u8);

@@ -218,7 +218,7 @@ impl fmt::Display for NodeState {
     }
 }
 
-/// One node, as the system partition records it.
+/// A current or former member of the cluster: its address, zone and state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeInfo {
     /// Its id.
@@ -236,8 +236,7 @@ pub struct NodeInfo {
     pub state: NodeState,
 }
 
-/// The set of descriptors, the nodes and the cluster level: a copy of what the system partition
-/// holds.
+/// The cluster's partitions, nodes and level. Nodes and clients keep copies, which may lag.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionMap {
     /// The descriptors, sorted by range start. Once the cluster is created, their ranges cover

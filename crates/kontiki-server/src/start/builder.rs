@@ -94,7 +94,8 @@ impl NodeBuilder {
         self
     }
 
-    /// Serves the metrics without authentication, even to other machines and in a closed cluster.
+    /// Serves the metrics without authentication, even to other machines and in a cluster that
+    /// requires credentials.
     pub fn http_open(mut self) -> Self {
         self.options.security.http_open = true;
         self
@@ -203,7 +204,7 @@ impl NodeBuilder {
     }
 
     /// How long a version stays readable after a newer one has replaced it. Must be the same on all
-    /// members.
+    /// members. Default: 1 h.
     pub fn retention(mut self, retention: Duration) -> Self {
         self.options.history.retention_ms =
             u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
@@ -386,9 +387,9 @@ impl NodeBuilder {
         self
     }
 
-    /// Lets every caller do everything, even from other machines, until the cluster is closed
-    /// explicitly. Together with a secret or certificates, the node accepts both TLS and plaintext,
-    /// so that a running cluster can be closed without downtime.
+    /// Lets every caller do everything, even from other machines, until an operator makes the
+    /// cluster require credentials (`kontiki access close`). Together with a secret or certificates,
+    /// the node accepts both TLS and plaintext, so that this needs no downtime.
     pub fn insecure(mut self) -> Self {
         self.options.security.insecure = true;
         self

@@ -134,7 +134,7 @@ impl Node {
 
     /// Stops the node gracefully. It transfers its leaderships to nodes that can take them
     /// immediately, refuses new requests, briefly lets running ones finish, and releases the data
-    /// directory. A single node first records the time that its TTLs have run, and spends up to two
+    /// directory. A single node first stores how much of each TTL is left, and spends up to two
     /// seconds on overdue upkeep, such as removing old versions.
     ///
     /// Usually takes well under two seconds, and under fifteen if the disk hangs. In that case the
@@ -279,9 +279,9 @@ impl Node {
         self.parts.this.standing.fault()
     }
 
-    /// Waits until the data directory is deleted, moved or replaced while the node runs, and
-    /// returns the reason. The node then no longer takes part in the cluster, and must be
-    /// restarted. With an empty directory, it joins as a new node.
+    /// Waits until the node no longer takes part in the cluster and must be restarted, and returns
+    /// the reason. The usual one is that its data directory was deleted, moved or replaced. With an
+    /// empty directory, it then joins as a new node.
     ///
     /// This also returns, with the kind `Unavailable`, if the next start will join the cluster as a
     /// new node. In that case, stop the node and start it again with the same options. That happens

@@ -33,6 +33,7 @@ impl Transaction {
 
     /// Reads several keys, and returns their rows in the order of `keys`. Their partitions are
     /// queried concurrently.
+    #[doc(alias = "get_many")]
     pub fn batch_get<K: AsRef<[u8]>>(
         &mut self,
         keys: impl IntoIterator<Item = K>,
@@ -137,9 +138,9 @@ impl Transaction {
     /// Reads the rows of a range. The read level must be `Linearizable`, and the page size is
     /// ignored.
     ///
-    /// The whole range, up to where the limit stopped the scan, becomes part of the transaction's
-    /// read set. This includes absent keys, so a concurrent insert is a conflict. A later `get` in
-    /// that range adds no condition to the commit, and usually needs no round trip.
+    /// A concurrent write anywhere in the range, up to where the limit stopped the scan, is a
+    /// conflict, and so is an insert. A later `get` in that range adds no condition to the commit,
+    /// and usually needs no round trip.
     pub async fn scan(&mut self, options: ScanOptions) -> Result<Vec<Row>, Error> {
         let read = Arc::clone(&self.outside).ignore(self.read_range(options).boxed()).await;
         self.end_read(read)
