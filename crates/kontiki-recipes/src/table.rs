@@ -68,6 +68,7 @@ mod upgrade;
 pub(crate) mod view;
 mod watch;
 mod witness;
+mod witness_leases;
 mod write;
 
 use std::borrow::Borrow;

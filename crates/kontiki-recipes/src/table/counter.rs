@@ -14,7 +14,7 @@ use super::codec::Typed;
 use super::expiry::Expiry;
 use super::layout::{Boxed, RawTable};
 use super::schema::Permit;
-use super::witness::Witness;
+use super::witness_leases::Witness;
 
 impl<K> Typed<K, i64> {
     /// Returns the new value.

@@ -1,16 +1,19 @@
 //! Works out how the index entries must change when a row changes, and enforces uniqueness.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki_client::Transaction;
 use kontiki_client::toolkit::TransactionExt as _;
-use kontiki_types::{Error, ErrorKind, Row};
+use kontiki_types::lease::Lifetime;
+use kontiki_types::{Error, ErrorKind, Row, Version, key};
 
 use super::expiry::Expiry;
 use super::layout::{RawIndex, RawTable};
 use super::read::{Fetcher, PAGE_KEYS_MAX, Source};
+use super::schema::Schema;
 
 /// The cause of an `ErrorKind::ConditionFailed` that a unique index has raised.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -226,5 +229,41 @@ impl RawTable {
         );
         let cause = UniqueViolation { index: index.clone() };
         Error::with_source(ErrorKind::ConditionFailed, why, cause)
+    }
+
+    /// Gives the edits of an upgrade the TTLs of their rows, which are in key order and were read
+    /// no later than `version`.
+    pub(super) async fn expire_with_rows(
+        &self,
+        tx: &mut Transaction,
+        schema: &mut Schema,
+        edits: &mut [Edit],
+        version: Version,
+    ) -> Result<(), Error> {
+        let (Some(first), Some(last)) = (edits.first(), edits.last()) else { return Ok(()) };
+        let client = self.client.with_timeout(tx.time_left());
+        let rows = client.lifetimes(&first.row_key, key::successor(&last.row_key), version).await?;
+        let ttls: BTreeMap<_, _> = rows
+            .into_iter()
+            .filter_map(|row| match row.remaining(0) {
+                Lifetime::Timed { ttl_ms } => Some((row.key, Duration::from_millis(ttl_ms))),
+                Lifetime::Leased(_) => None,
+            })
+            .collect();
+
+        for edit in edits.iter_mut().filter(|edit| edit.action != Action::Remove) {
+            let ttl = ttls.get(&edit.row_key);
+            // While the index was not listed, the row may have lost a TTL that its entry still has.
+            if ttl.is_some() || (schema.expiring && !schema.is_finished(&edit.index)) {
+                edit.action = Action::Add;
+                edit.expiry = ttl.map_or(Expiry::Never, |ttl| Expiry::After(*ttl));
+            }
+        }
+
+        if !schema.expiring && !ttls.is_empty() {
+            self.revoke_witnesses_in(tx).await?;
+            schema.expiring = true;
+        }
+        Ok(())
     }
 }

@@ -8,18 +8,15 @@
 //! row's TTL then writes all its entries again. Kontiki 0.1.13 would not, and rejects that record.
 //! During a rollout, the entries therefore stay permanent, until the upgrade gives them their TTLs.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki_client::toolkit::TransactionExt as _;
 use kontiki_client::{Transaction, WriteBatch};
-use kontiki_types::lease::{Lifetime, Ttl};
-use kontiki_types::{Error, Version, key, limits};
+use kontiki_types::lease::Ttl;
+use kontiki_types::{Error, limits};
 
-use super::entries::{Action, Edit};
 use super::layout::RawTable;
-use super::schema::Schema;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Expiry {
@@ -68,41 +65,5 @@ impl RawTable {
         };
         let Some(Ttl::Remaining(left)) = ttl else { return Ok(Expiry::Never) };
         Ok(Expiry::After(left.max(Duration::from_millis(limits::TTL_MS_MIN))))
-    }
-
-    /// Gives the edits of an upgrade the TTLs of their rows, which are in key order and were read
-    /// no later than `version`.
-    pub(super) async fn expire_with_rows(
-        &self,
-        tx: &mut Transaction,
-        schema: &mut Schema,
-        edits: &mut [Edit],
-        version: Version,
-    ) -> Result<(), Error> {
-        let (Some(first), Some(last)) = (edits.first(), edits.last()) else { return Ok(()) };
-        let client = self.client.with_timeout(tx.time_left());
-        let rows = client.lifetimes(&first.row_key, key::successor(&last.row_key), version).await?;
-        let ttls: BTreeMap<_, _> = rows
-            .into_iter()
-            .filter_map(|row| match row.remaining(0) {
-                Lifetime::Timed { ttl_ms } => Some((row.key, Duration::from_millis(ttl_ms))),
-                Lifetime::Leased(_) => None,
-            })
-            .collect();
-
-        for edit in edits.iter_mut().filter(|edit| edit.action != Action::Remove) {
-            let ttl = ttls.get(&edit.row_key);
-            // While the index was not listed, the row may have lost a TTL that its entry still has.
-            if ttl.is_some() || (schema.expiring && !schema.is_finished(&edit.index)) {
-                edit.action = Action::Add;
-                edit.expiry = ttl.map_or(Expiry::Never, |ttl| Expiry::After(*ttl));
-            }
-        }
-
-        if !schema.expiring && !ttls.is_empty() {
-            self.revoke_witnesses_in(tx).await?;
-            schema.expiring = true;
-        }
-        Ok(())
     }
 }

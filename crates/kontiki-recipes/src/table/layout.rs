@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 
 use super::hints::Hints;
 use super::key_like::RangeLike;
-use super::witness::Witnesses;
+use super::witness_leases::Witnesses;
 use crate::calls::NAME_BYTES_MAX;
 use crate::panics;
 use crate::unknown_fields::Recode;

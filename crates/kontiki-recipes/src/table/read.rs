@@ -12,7 +12,6 @@ use kontiki_types::{Error, ErrorKind, ReadLevel, Reject, Row, Version, key};
 
 use super::layout::{Boxed, RawIndex, RawTable, Span};
 use super::schema::Mark;
-use super::select::RawQuery;
 
 /// The maximum number of keys that an index lookup or an index check reads at a time.
 pub(super) const PAGE_KEYS_MAX: usize = 1024;
@@ -148,15 +147,15 @@ pub(super) struct Lookup {
 }
 
 impl Lookup {
-    /// Returns `None` for a query without an index. Fails if the index may lack rows in the state
-    /// that `source` reads.
-    pub(super) async fn of(
-        query: &RawQuery,
+    /// Fails if the index may lack rows in the state that `source` reads.
+    pub(super) async fn new(
+        table: &Arc<RawTable>,
+        index: &Arc<RawIndex>,
+        span: &Span,
         source: &mut Source<'_>,
-    ) -> Result<Option<Self>, Error> {
-        let RawQuery { table, index: Some(index), span } = query else { return Ok(None) };
+    ) -> Result<Self, Error> {
         let is_exact = table.check_finished(source, index).await?;
-        Ok(Some(Self {
+        Ok(Self {
             table: Arc::clone(table),
             index: Arc::clone(index),
             is_exact,
@@ -167,7 +166,7 @@ impl Lookup {
             places: BTreeMap::new(),
             skipped: 0,
             undecodable: BTreeSet::new(),
-        }))
+        })
     }
 
     /// Returns a row with the key of its entry.

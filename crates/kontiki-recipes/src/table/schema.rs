@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::hints::{Record, check_not_guessing};
 use super::layout::{RawIndex, RawTable, Span};
-use super::witness::Witness;
+use super::witness_leases::Witness;
 use crate::schema_error::SchemaError;
 
 /// Takes the place of the record while a table is restored. Kontiki 0.1.12 rejects it too, and

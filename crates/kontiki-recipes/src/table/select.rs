@@ -112,8 +112,14 @@ impl RawQuery {
         Ok(self.with_span(rest))
     }
 
+    /// Returns `None` for a query without an index.
+    async fn index_lookup(&self, source: &mut Source<'_>) -> Result<Option<Lookup>, Error> {
+        let Some(index) = &self.index else { return Ok(None) };
+        Lookup::new(&self.table, index, &self.span, source).await.map(Some)
+    }
+
     async fn find(&self, source: &mut Source<'_>) -> Result<Vec<Found>, Error> {
-        let options = match Lookup::of(self, source).await? {
+        let options = match self.index_lookup(source).await? {
             None => self.span.options().keys_only(),
             Some(lookup) if lookup.is_exact && !self.span.may_repeat_rows => self.span.options(),
             // The key is copied, because it may share its memory with the values of a whole
@@ -149,7 +155,7 @@ impl RawQuery {
     ) -> Result<Vec<T>, Error> {
         let mut source = self.source(tx).await?;
         let rest = self.skip(&mut source).await?;
-        match Lookup::of(&rest, &mut source).await? {
+        match rest.index_lookup(&mut source).await? {
             None => Ok(source.scan(rest.span.options()).await?.into_iter().map(by_key).collect()),
             Some(lookup) => lookup.collect(&mut source, by_entry).await,
         }
@@ -178,7 +184,7 @@ impl RawQuery {
             let client = &self.table.client;
             let mut source = Source::new(client, at);
             let rest = self.skip(&mut source).await?;
-            let Some(lookup) = Lookup::of(&rest, &mut source).await? else {
+            let Some(lookup) = rest.index_lookup(&mut source).await? else {
                 return Ok(client.scan(source.with_level(rest.span.options())).boxed());
             };
 
@@ -212,7 +218,7 @@ impl RawQuery {
 
     fn count_in<'a>(&'a self, mut source: Source<'a>) -> Boxed<'a, u64> {
         Box::pin(async move {
-            match Lookup::of(self, &mut source).await? {
+            match self.index_lookup(&mut source).await? {
                 Some(lookup) if !lookup.is_exact => {
                     Ok(lookup.collect(&mut source, |_, _| ()).await?.len() as u64)
                 }

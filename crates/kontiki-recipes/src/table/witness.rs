@@ -13,35 +13,25 @@
 //! reads any row. Deleting the table changes all witnesses too. No clock is part of this argument.
 //! Leases expire only so that writers also notice the other changes of the record.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki_client::toolkit::TransactionExt as _;
 use kontiki_client::{ScanOptions, Transaction, WriteBatch};
 use kontiki_types::{Error, ErrorKind, KeyRange, PartitionId, Row, Version, key};
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::hints::check_not_guessing;
 use super::layout::RawTable;
+use super::witness_leases::{Lease, Witness};
 
-/// A handle gets or renews its lease in a partition when it has begun this many writes there within
-/// `PERIOD`.
-const BUSY_WRITES: u32 = 8;
-const PERIOD: Duration = Duration::from_millis(400);
 /// For how long a witness stands for the record. It outlasts two periods, so that a busy handle
 /// renews it in time.
 const LEASE: Duration = Duration::from_secs(1);
-/// A witness that has served this many writes is replaced without waiting for the next period. If
-/// all rows change more often, looking for others would cost more than it saves.
-const USEFUL_WRITES: u64 = 64;
 /// The oldest of this many rows becomes the witness, because it is the least likely to change.
 const CANDIDATES: u64 = 16;
 /// The key of a witness is part of another key, and of every write.
 const KEY_BYTES_MAX: usize = 2048;
-/// A transaction reads only the key of a larger witness, which takes a call of its own.
-const SMALL_BYTES_MAX: usize = 4096;
 /// Kontiki 0.1.13 stores this in place of an upgrade's position while there is none.
 const GUARD: &str = "witnesses";
 
@@ -49,64 +39,6 @@ const GUARD: &str = "witnesses";
 pub(super) fn is_position(row: &Row) -> bool {
     row.value != GUARD
 }
-
-#[derive(Clone)]
-pub(super) struct Witness {
-    key: Bytes,
-    version: Version,
-    is_small: bool,
-}
-
-impl Witness {
-    fn of(row: Row) -> Self {
-        let is_small = row.value.len() <= SMALL_BYTES_MAX;
-        Self { key: Bytes::copy_from_slice(&row.key), version: row.version, is_small }
-    }
-
-    pub(super) fn if_unchanged(&self) -> WriteBatch {
-        WriteBatch::new().if_version(&self.key, self.version)
-    }
-}
-
-struct Lease {
-    witness: Witness,
-    /// The version of the record that was read after the witness was listed.
-    record: Version,
-    until: Instant,
-}
-
-#[derive(Default)]
-struct Partition {
-    lease: Option<Lease>,
-    /// The number of writes that have relied on a witness since one was last given up.
-    served: u64,
-    writes: u32,
-    period_end: Option<Instant>,
-}
-
-impl Partition {
-    /// Counts a write, and returns whether the lease is to be renewed.
-    fn count_write(&mut self, now: Instant) -> bool {
-        if self.period_end.is_none_or(|end| end <= now) {
-            self.period_end = Some(now + PERIOD);
-            self.writes = 0;
-        }
-        self.writes += 1;
-        self.writes == BUSY_WRITES
-    }
-
-    /// Ends the lease if `has_changed` holds for its witness.
-    fn give_up_if(&mut self, has_changed: impl FnOnce(&Witness) -> bool) {
-        let is_given_up = self.lease.take_if(|lease| has_changed(&lease.witness)).is_some();
-        if is_given_up && std::mem::take(&mut self.served) >= USEFUL_WRITES {
-            self.period_end = None;
-        }
-    }
-}
-
-/// The witnesses of one handle.
-#[derive(Default)]
-pub(super) struct Witnesses(Mutex<BTreeMap<PartitionId, Partition>>);
 
 impl RawTable {
     /// Returns the witness that stands for a version of the record in a write of this row, if there
