@@ -296,7 +296,8 @@ impl Router {
                     let way = self.choose(&view.map, descriptor, aim, call);
                     if let Some((node, endpoint, is_relayed)) = way {
                         let endpoint = call.through(endpoint)?;
-                        let (partition, route) = (descriptor.id, descriptor.route());
+                        let partition = descriptor.id;
+                        let route = descriptor.route();
                         let target =
                             Target { at, partition, route, node, endpoint, is_relayed, view };
                         return Ok((target, asked));
