@@ -4,8 +4,7 @@ A write of that kind would take effect although the transaction fails, and again
 unless it is marked as deliberate.
 """
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 
 from ._errors import InvalidError
@@ -25,32 +24,27 @@ class Outside:
     def __init__(self, connection: object) -> None:
         self._connection = connection
         self._refused: bytes | None = None
-        self._is_running = False
+        self.is_running = False
+        """Whether the body is running. A task that it has started keeps a copy of the context beyond that."""
         self.calls = 0
         """The replies and failures that the body has received through the client."""
         self.has_called = False
         """Whether the body has used the client since the run took its snapshot."""
 
-    @contextmanager
-    def run(self) -> Iterator[None]:
-        enclosing = _RUNNING.get()
-        self._is_running = True
-        try:
-            _RUNNING.set((*enclosing, self))
-            yield
-        finally:
-            self._is_running = False  # A task that the body has started keeps a copy of the context.
-            _RUNNING.set(tuple(other for other in _RUNNING.get() if other is not self))
+    def begin(self) -> None:
+        self.is_running = True
+        _RUNNING.set((*self._others(), self))
 
-    @contextmanager
-    def unwatched(self) -> Iterator[None]:
+    def end(self) -> None:
+        """The caller first clears `is_running`, because a signal's exception can strike at the start of any function."""
+        _RUNNING.set(self._others())
+
+    def unwatched(self) -> AbstractContextManager[None]:
         """Marks the transaction's own reads. They still count as calls of the bodies that enclose it."""
-        running = _RUNNING.get()
-        try:
-            _RUNNING.set(tuple(other for other in running if other is not self))
-            yield
-        finally:
-            _RUNNING.set(running)
+        return _Setting(_RUNNING, self._others())
+
+    def _others(self) -> tuple["Outside", ...]:
+        return tuple(other for other in _RUNNING.get() if other is not self and other.is_running)
 
     def check(self) -> None:
         """Raises if a write was refused. A body that has ignored this would otherwise commit only a part of its work."""
@@ -58,21 +52,30 @@ class Outside:
             raise _mistake(self._refused)
 
 
-@contextmanager
-def deliberately() -> Iterator[None]:
+class _Setting:
+    """Sets a variable within a `with` block. An interrupted generator would reset it whenever it is collected."""
+
+    def __init__(self, variable: ContextVar[tuple[Outside, ...]], value: tuple[Outside, ...]) -> None:
+        self._variable = variable
+        self._value = value
+
+    def __enter__(self) -> None:
+        self._earlier = self._variable.get()
+        self._variable.set(self._value)
+
+    def __exit__(self, *_: object) -> None:
+        self._variable.set(self._earlier)
+
+
+def deliberately() -> AbstractContextManager[None]:
     """Lets the running bodies write through the client."""
-    earlier = _DELIBERATE.get()
-    try:
-        _DELIBERATE.set(_RUNNING.get())
-        yield
-    finally:
-        _DELIBERATE.set(earlier)
+    return _Setting(_DELIBERATE, _RUNNING.get())
 
 
 def check_write(connection: object, request: kv_pb2.WriteRequest) -> None:
     """Refuses a write that a body makes by mistake. It may grant and revoke leases, and so acquire and release locks."""
     for outside in _RUNNING.get():
-        if not outside._is_running or outside._connection is not connection or outside in _DELIBERATE.get():
+        if not outside.is_running or outside._connection is not connection or outside in _DELIBERATE.get():
             continue
         if request.ops and not any(op.WhichOneof("op") in ("grant", "end_lease") for op in request.ops):
             outside._refused = _first_key(request.ops[0])
@@ -87,7 +90,7 @@ def _first_key(op: kv_pb2.Op) -> bytes:
 def note_call(connection: object) -> None:
     """Reports a reply or a failure to the transactions whose bodies have received it."""
     for outside in _RUNNING.get():
-        if outside._is_running and outside._connection is connection:
+        if outside.is_running and outside._connection is connection:
             outside.calls += 1
             outside.has_called = True
 

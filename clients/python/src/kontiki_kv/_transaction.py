@@ -294,12 +294,14 @@ async def _run(scope: Scope, body: Callable[[Transaction], Awaitable[T]], deadli
         is_reader = True
         try:
             try:
-                with outside.run():
-                    if not inspect.isawaitable(running := body(tx)):
-                        raise TypeError("the transaction's body is not async; define it with `async def`")
-                    result = await running
+                outside.begin()
+                if not inspect.isawaitable(running := body(tx)):
+                    raise TypeError("the transaction's body is not async; define it with `async def`")
+                result = await running
             finally:
+                outside.is_running = False
                 tx._is_over = True
+                outside.end()
         except Exception as error:
             if await tx._error_stands(error):
                 raise
