@@ -167,12 +167,13 @@ fn with_the_indexes_in_another_partition() {
 }
 
 #[test]
-fn a_unique_lookup_that_finds_its_row_asks_no_quorum_for_the_entry() {
-    let builder = Cluster::builder().boundaries([Key::new("t/.rows/")]);
+fn a_unique_lookup_that_finds_its_row_asks_no_quorum_for_the_entry_or_the_record() {
+    let builder = Cluster::builder().boundaries([Key::new("t/.rows/"), Key::new("t/.schema")]);
     builder.configure(|node| node.balance(false)).run(|cluster| async move {
         let client = cluster.client().await?;
         client.transfer_leader(PartitionId(2), NodeId(3)).await?;
         client.transfer_leader(PartitionId(3), LEADER).await?;
+        client.transfer_leader(PartitionId(4), NodeId(3)).await?;
         load(&client, 1).await?;
 
         let look_up = async |node: Arc<Node>| {
@@ -184,7 +185,7 @@ fn a_unique_lookup_that_finds_its_row_asks_no_quorum_for_the_entry() {
         cluster.on(LEADER, look_up).await??;
         sleep(3 * ROUND_TRIP).await;
 
-        // Only the leader of the entries is far away.
+        // Only the leader of the entries and the record is far away.
         cluster.set_latency(LEADER, NodeId(3), ROUND_TRIP..=ROUND_TRIP).await?;
         assert_eq!(cluster.on(LEADER, look_up).await??, 0);
         Ok(())

@@ -356,10 +356,11 @@ impl RawTable {
         Box::pin(async move {
             let look_up = async |tx: &mut Transaction| {
                 let row = self.look_up_in(tx, index, entry_key).await?;
-                // A row that has the value is the only one, however old its entry is. The entry's
-                // partition then needs no quorum.
+                // A row that has the value is the answer, however old its entry and the record are.
+                // Only the row's partition then needs a quorum.
                 if row.is_some() {
                     tx.forget_read(entry_key);
+                    tx.forget_read(&self.schema_key);
                 }
                 Ok(row)
             };
