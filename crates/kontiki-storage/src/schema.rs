@@ -188,7 +188,11 @@ pub enum Key<B> {
 impl<B: AsRef<[u8]>> Key<B> {
     /// The bytes of the key.
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(64);
+        let mut out = Vec::with_capacity(match self {
+            // This leaves room for the version, and for escaping the zeros of a small integer.
+            Self::Data { key, .. } => key.as_ref().len() + 20,
+            _ => 32,
+        });
         self.encode_into(&mut out);
         out
     }
