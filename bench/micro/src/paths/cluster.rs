@@ -4,11 +4,12 @@
 //! is the in-memory one.
 
 use std::error::Error;
+use std::time::Duration;
 
 use kontiki_bench::workload::{self, Source};
 use kontiki_bench::{Failure, leaders};
 use kontiki_client::Client;
-use kontiki_testing::Cluster;
+use kontiki_testing::{Cluster, Machine};
 
 use super::{SEED, WRITERS};
 use crate::meter::{Allocated, counting_begins, counting_ends};
@@ -84,6 +85,10 @@ fn cluster(partitions: u32, callers: u64, call: Call, count: u64) -> Result<Allo
             if partitions > 1 {
                 // Leadership transfers must not count as the cost of the calls.
                 leaders::wait_until_gathered(&client).await?;
+            } else if matches!(call, Call::Get) {
+                // The client would read from a follower that happened to answer its probes sooner.
+                let followers = cluster.others(cluster.leader_of(workload::key(0)).await?);
+                cluster.delay([Machine::Test], followers, Duration::from_millis(50)).await?;
             }
 
             let ended = counted(client, callers, call, count).await;
