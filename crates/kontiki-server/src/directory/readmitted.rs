@@ -135,6 +135,7 @@ mod tests {
             fs::write(dir.path().join(part).join("file"), part).expect("written");
         }
         fs::write(dir.path().join(STARTS_FILE), "").expect("written");
+        fs::write(dir.path().join(RIVALS_FILE), "").expect("written");
         let Identity { node, store, cluster, cluster_name, .. } = identity;
         Readmitted { node, store, cluster, cluster_name, members: vec!["a:1".to_owned()] }
             .keep(dir)
@@ -148,7 +149,7 @@ mod tests {
 
     #[test]
     fn a_start_resumes_wherever_the_move_was_interrupted() {
-        let order = ["log", "data", STARTS_FILE, IDENTITY_FILE];
+        let order = ["log", "data", STARTS_FILE, RIVALS_FILE, IDENTITY_FILE];
         for moved in 0..=order.len() {
             let folder = tempfile::tempdir().expect("a folder");
             let aside = readmit(open(folder.path()).as_ref(), 1);
