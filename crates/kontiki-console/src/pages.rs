@@ -203,7 +203,7 @@ async fn failure(
             (StatusCode::NOT_FOUND, Tone::Warning, "There is no such namespace")
         }
         ErrorKind::Version => {
-            (StatusCode::NOT_FOUND, Tone::Note, "This is outside the retained history")
+            (StatusCode::NOT_FOUND, Tone::Note, "There is no history for this time")
         }
         _ => {
             let outage = outage(client, shows_keys, error).await;
