@@ -169,7 +169,7 @@ impl<'a> Rebuild<'a> {
             .cluster_name(&plan.cluster_name)
             .partitions(plan.partitions)
             .boundaries(&plan.boundaries)
-            .inherited_boundaries(plan.inherits_cut)
+            .with_options(|options| options.inherits_split_keys = plan.inherits_cut)
             .replicas(plan.replication.cluster)
             .level_max(plan.level_max.unwrap_or(Level::NEWEST));
         if let Some(secret) = secret {

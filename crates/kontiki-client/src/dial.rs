@@ -62,6 +62,7 @@ pub trait Dial: Send + Sync + 'static {
 
     /// Returns the layer that secures connections with the given credentials. This is TLS, except
     /// in a simulated network.
+    #[doc(hidden)]
     fn guard(&self, credentials: Credentials) -> Result<Arc<dyn Guard>, Error> {
         Ok(Arc::new(Tls::new(credentials)?))
     }

@@ -528,7 +528,7 @@ impl Remote {
                  timeout"
             );
         }
-        format!("{addr} did not answer within {timeout:?}")
+        format!("{addr} did not answer within {} ms", timeout.as_millis())
     }
 }
 

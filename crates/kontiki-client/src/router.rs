@@ -633,9 +633,13 @@ async fn limited<T>(
     .await
     {
         Some(result) => result,
-        None if applies => {
-            Err(CallError::ambiguous(format!("the node did not answer within {time:?}")))
-        }
-        None => Err(CallError::unavailable(format!("the node did not answer within {time:?}"))),
+        None if applies => Err(CallError::ambiguous(format!(
+            "the node did not answer within {} ms",
+            time.as_millis()
+        ))),
+        None => Err(CallError::unavailable(format!(
+            "the node did not answer within {} ms",
+            time.as_millis()
+        ))),
     }
 }

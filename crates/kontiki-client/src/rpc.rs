@@ -7,8 +7,12 @@
 pub use kontiki_types::command::Route;
 pub use kontiki_types::pinned;
 
+pub use crate::client::batch::batch_of;
+pub use crate::client::changes::changes_options;
 pub use crate::client::health;
 pub use crate::client::rpc::{Rpc, embedded_client};
+pub use crate::client::scan::scan_options;
+pub use crate::client::watch::options::watch_options;
 pub use crate::endpoint::cluster_change::{ClusterChange, Join, Joined};
 pub use crate::endpoint::delivery::Delivery;
 pub use crate::endpoint::interceptor::Interceptor;

@@ -1,11 +1,9 @@
-//! Access control as data and pure functions: callers, users, grants, and the decision on a call.
-//!
-//! ```text
-//!   connection ── Proof ──┐
-//!   forwarded ── OnBehalf ┴─> Policy::identify ──> Subject ── check(Need) ──> allowed | Denied
-//!                               ^
-//!   AccessChange ──> Rules ─────┘
-//! ```
+//! Users, their rights, and the reports of access control.
+
+//   connection ── Proof ──┐
+//   forwarded ── OnBehalf ┴─> Policy::identify ──> Subject ── check(Need) ──> allowed | Denied
+//                               ^
+//   AccessChange ──> Rules ─────┘
 
 mod caller;
 mod change;

@@ -1,13 +1,10 @@
-//! Namespace data: names, quotas and the table of all namespaces. The table shares the version of
-//! the access rules and is distributed with them.
-//!
-//! ```text
-//!   create ──> in use ── delete ──> deleted: callers are refused ── 24 h ──> gone: no record; leaders delete its keys
-//!                 ^──── undelete ─────┘
-//! ```
-//!
-//! **Invariant:** an id is never reused, so no caller can reach the keys or grants of a namespace
-//! that is gone (permanently removed).
+//! The names and quotas of namespaces, and their list, which is distributed with the access rules.
+
+//   create ──> in use ── delete ──> deleted: callers are refused ── 24 h ──> gone: no record; leaders delete its keys
+//                 ^──── undelete ─────┘
+//
+// Invariant: an id is never reused, so no caller can reach the keys or grants of a namespace
+// that is gone (permanently removed).
 
 mod change;
 mod held;

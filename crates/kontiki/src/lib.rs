@@ -86,7 +86,7 @@ pub mod admin {
     pub use kontiki_server::offline;
 }
 
-/// The connection trait and the default TCP dialler, for implementing a custom [`Dial`].
+/// The connection that a [`Dial`] returns, and the default TCP dialler.
 pub mod dial {
     pub use kontiki_client::dial::{Io, TcpDial};
 }

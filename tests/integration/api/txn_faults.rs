@@ -7,6 +7,7 @@ use futures::TryStreamExt as _;
 use kontiki::admin::PartitionId;
 use kontiki::testing::{Cluster, Outcome};
 use kontiki::{Client, ErrorKind, NodeId, ScanOptions, Token, Version, WriteBatch};
+use kontiki_client::rpc::batch_of;
 use kontiki_storage::sessions::fingerprint_txn;
 use kontiki_tests::abandoned;
 use kontiki_types::txn::{StepReply, TxnStep};
@@ -224,7 +225,7 @@ fn an_attempt_that_one_coordinator_has_given_up_is_not_committed_by_another() {
         let write = Write { epoch: Epoch::default(), request, conditions: vec![], ops };
         client
             .with_timeout(Duration::from_millis(400))
-            .write_with(write.clone().into(), request)
+            .write_with(batch_of(write.clone()), request)
             .await
             .expect_err("locked");
 
@@ -234,7 +235,7 @@ fn an_attempt_that_one_coordinator_has_given_up_is_not_committed_by_another() {
         let reply = client.rpc().step(route, &TxnStep::Commit(late), false).await?;
         assert!(matches!(reply, StepReply::Decided { decision: None, .. }), "{reply:?}");
         // A new attempt of the same request can still commit.
-        client.write_with(write.into(), request).await?;
+        client.write_with(batch_of(write), request).await?;
         assert_eq!(client.get("z").await?.map(|row| row.value), Some("1".into()));
         Ok(())
     });

@@ -9,6 +9,7 @@ use kontiki::access::{AccessChange, Caller, OnBehalf, Right, UserKey};
 use kontiki::admin::{ChangesOptions, KeyRange, NamespaceId, PartitionId, key};
 use kontiki::error::{CallError, Denial};
 use kontiki::{Bytes, Client, Error, ErrorKind, ReadLevel, ScanOptions, Version, WatchOptions};
+use kontiki_client::rpc::batch_of;
 use kontiki_proto::v1::diagnostics_client::DiagnosticsClient;
 use kontiki_proto::v1::kv_client::KvClient;
 use kontiki_proto::v1::leases_client::LeasesClient;
@@ -184,7 +185,7 @@ async fn by_client(client: &Client, call: Call, at: Version) -> char {
         Call::Put(key) => client.put(key, "").await.map(drop),
         Call::Delete(key) => client.delete(key).await.map(drop),
         Call::DeleteRange(start, end) => client.delete_range(start, end).await.map(drop),
-        Call::Write(part, key) => client.write(write(part, key).into()).await.map(drop),
+        Call::Write(part, key) => client.write(batch_of(write(part, key))).await.map(drop),
         Call::Clock => client.rpc().advance_clock("b/1", at).await.map(drop),
         Call::Session => client.open_session("b/1").await.map(drop),
         Call::Watch(start, end) => {

@@ -54,7 +54,7 @@ async fn services_with_each_type_of_key_serve_each_other_the_program_and_tls_1_2
             .etcd(etcd)
             .certificates(Certificates::from_pem(&pem).unwrap())
             .node_names(["n1", "n2", "n3"])
-            .dial_with(|| Arc::new(DefaultFeatures))
+            .with_options(|options| options.dial = Some(|| Arc::new(DefaultFeatures)))
             .start()
     });
     let nodes = try_join_all(starts).await.unwrap();

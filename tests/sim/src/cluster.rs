@@ -341,7 +341,7 @@ fn host(plan: &Plan, index: usize, shared: &Arc<Shared>) -> Arc<Host> {
         .log(plan.log.clone())
         .log_retention(plan.retention.clone())
         .history(plan.history.clone())
-        .snapshots(plan.snapshots.clone())
+        .with_options(|options| options.snapshots = plan.snapshots.clone())
         .raft(plan.raft.clone());
     node = if founds {
         node.node_id(index as u64 + 1).members(members)

@@ -40,7 +40,10 @@ fn node_builder(settings: &ServerSettings) -> Result<NodeBuilder, Stop> {
         .fold(settings.etcd.clone(), EtcdOptions::certificates);
 
     let mut node = budgeted(settings)
-        .version(env!("PROGRAM_VERSION"))
+        .with_options(|options| {
+            options.version = Some(env!("PROGRAM_VERSION"));
+            options.dial = Some(local::dial);
+        })
         .listen(&settings.listen)
         .zone(&settings.zone)
         .leader_zone(&settings.leader_zone)
@@ -97,7 +100,7 @@ fn node_builder(settings: &ServerSettings) -> Result<NodeBuilder, Stop> {
 /// came from.
 fn budgeted(settings: &ServerSettings) -> NodeBuilder {
     // The program's runtime has no other work that could delay the node.
-    let mut builder = Node::builder(&settings.data).share_runtime().dial_with(local::dial);
+    let mut builder = Node::builder(&settings.data).share_runtime();
     if let Some(budget) = settings.memory.clone().or_else(machine::default_budget) {
         tracing::info!("the memory budget is {} MiB, {}", budget.bytes >> 20, budget.source);
         machine::fit_pages_to(&budget);

@@ -371,15 +371,13 @@ fn life_of(lease: &Lease) -> Box<Life<Bytes>> {
     Box::new(Life::Lease { lease: lease.id(), at: stored(lease.at()) })
 }
 
-#[doc(hidden)]
-impl From<Write<Bytes>> for WriteBatch {
-    /// Converts a write with internal keys to a batch. The write's namespace, epoch and request id
-    /// are dropped.
-    fn from(write: Write<Bytes>) -> Self {
-        let mut batch = Self { conditions: write.conditions, ops: write.ops, ..Self::new() };
-        batch.move_to(NamespaceId::DEFAULT);
-        batch
-    }
+/// Converts a write with internal keys to a batch. The write's namespace, epoch and request id are
+/// dropped.
+pub fn batch_of(write: Write<Bytes>) -> WriteBatch {
+    let mut batch =
+        WriteBatch { conditions: write.conditions, ops: write.ops, ..WriteBatch::new() };
+    batch.move_to(NamespaceId::DEFAULT);
+    batch
 }
 
 #[cfg(test)]
@@ -402,6 +400,6 @@ mod tests {
             matches!(write.ops.last(), Some(Op::DeleteRange { end, .. }) if *end == namespace.end),
             "{write:?}"
         );
-        assert_eq!(WriteBatch::from(write), batch);
+        assert_eq!(batch_of(write), batch);
     }
 }

@@ -68,20 +68,15 @@ impl ChangesOptions {
     }
 }
 
-#[doc(hidden)]
-impl TryFrom<v1::ChangesRequest> for ChangesOptions {
-    type Error = Reject;
-
-    /// Builds the options from a gRPC `Kv.Changes` request that is not addressed to a particular
-    /// partition.
-    fn try_from(request: v1::ChangesRequest) -> Result<Self, Reject> {
-        let (at, changes) =
-            convert::read_of_changes(v1::ChangesRequest { route: None, ..request })?.body;
-        let Changes { range, after, rows_max, bytes_max } = changes;
-        let asked = Self::after(after).range(user(&range.start), user(&range.end));
-        let version = (at > Version::ZERO).then_some(at);
-        Ok(Self { version, page_rows_max: rows_max, page_bytes_max: bytes_max, ..asked })
-    }
+/// Builds the options from a gRPC `Kv.Changes` request that is not addressed to a particular
+/// partition.
+pub fn changes_options(request: v1::ChangesRequest) -> Result<ChangesOptions, Reject> {
+    let (at, changes) =
+        convert::read_of_changes(v1::ChangesRequest { route: None, ..request })?.body;
+    let Changes { range, after, rows_max, bytes_max } = changes;
+    let asked = ChangesOptions::after(after).range(user(&range.start), user(&range.end));
+    let version = (at > Version::ZERO).then_some(at);
+    Ok(ChangesOptions { version, page_rows_max: rows_max, page_bytes_max: bytes_max, ..asked })
 }
 
 /// Changes.

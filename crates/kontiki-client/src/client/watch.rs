@@ -15,7 +15,7 @@
 //! start version.
 
 mod demand;
-mod options;
+pub(crate) mod options;
 mod sorter;
 mod start;
 mod watcher;

@@ -1,22 +1,20 @@
-//! The node's interfaces to the outside world, built once and passed down. A simulation builds a
-//! different [`Env`] and runs the same code.
-//!
-//! ```text
-//!   wall clock ─┐
-//!   seed ───────┤
-//!   Dial ───────┼──> Env ──> NodeBuilder::start_in(env)
-//!   Listen ─────┤
-//!   DataDirs ───┤     (timers use tokio's clock, which a simulation pauses)
-//!   Exec ───────┘
-//! ```
-//!
-//! **Invariant:** this is the only module of the crate that touches the standard library's clock,
-//! threads, files or network.
+//! A node's interfaces to the outside world: its clock, network, disks and threads. A simulation
+//! builds a different [`Env`], and runs the same code.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
     reason = "this is the seam: the production half of the environment"
 )]
+
+//   wall clock ─┐
+//   seed ───────┤
+//   Dial ───────┼──> Env ──> NodeBuilder::start_in(env)
+//   Listen ─────┤
+//   DataDirs ───┤     (timers use tokio's clock, which a simulation pauses)
+//   Exec ───────┘
+//
+// Invariant: this is the only module of the crate that touches the standard library's clock,
+// threads, files or network.
 
 pub(crate) mod process;
 pub(crate) mod threads;

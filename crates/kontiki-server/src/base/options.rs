@@ -33,9 +33,8 @@ const AT_ONCE_MAX: usize = 1 << 20;
 /// The smallest allowed value of `dead_after`.
 const DEAD_AFTER_MIN: Duration = Duration::from_secs(1);
 
-/// What a [`NodeBuilder`](crate::NodeBuilder) has been given. Its methods describe the fields, and
-/// only they set them. Where a size is `None`, the node fits it to its memory budget, its volume or
-/// its load.
+/// What a [`NodeBuilder`](crate::NodeBuilder) has been given. Its methods describe most fields.
+/// Where a size is `None`, the node fits it to its memory budget, its volume or its load.
 #[derive(Clone, Debug)]
 #[allow(missing_docs, reason = "the builder's methods describe the fields")]
 pub struct NodeOptions {
@@ -62,6 +61,8 @@ pub struct NodeOptions {
     pub dead_after: Duration,
     pub partitions: u32,
     pub boundaries: Vec<Bytes>,
+    /// Whether the boundaries are taken over from a former cluster. It is then unknown which of
+    /// them a user requested, so the new cluster starts with merging off.
     pub inherits_split_keys: bool,
     pub balance: bool,
     pub level_max: Level,
@@ -79,6 +80,7 @@ pub struct NodeOptions {
 
     pub log: Option<LogOptions>,
     pub log_retention: Option<LogRetention>,
+    /// The chunks and timeouts of snapshots, which only tests change.
     pub snapshots: SnapshotOptions,
     pub snapshot_rate: Option<u64>,
     pub disk_reserve: Option<u64>,
@@ -90,8 +92,11 @@ pub struct NodeOptions {
         allow(dead_code, reason = "only the port of etcd serves snapshots")
     )]
     pub(crate) etcd_snapshots: Option<WriteSnapshot>,
-    pub(crate) version: Option<&'static str>,
-    pub(crate) dial: Option<fn() -> Arc<dyn Dial>>,
+    /// The version in the node's status and metrics. The `kontiki` program adds its commit here, so
+    /// that this crate need not be compiled for each commit.
+    pub version: Option<&'static str>,
+    /// Makes the connections to other nodes. `kontiki local` uses it to cut and delay links.
+    pub dial: Option<fn() -> Arc<dyn Dial>>,
 }
 
 /// Limits on a node's concurrent requests. A request beyond them is rejected immediately with

@@ -21,10 +21,9 @@ use std::time::Duration;
 
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt as _, StreamExt, TryFutureExt as _};
-use kontiki_client::admin::ChangesOptions;
+use kontiki_client::Client;
 use kontiki_client::rpc::request::{AdvanceClock, ListTransactions, OpenSession};
-use kontiki_client::rpc::{Endpoint as _, EndpointExt as _};
-use kontiki_client::{Client, ScanOptions};
+use kontiki_client::rpc::{Endpoint as _, EndpointExt as _, changes_options, scan_options};
 use kontiki_proto::convert::namespace::Namespaced;
 use kontiki_proto::convert::{self, Answerer, Space, header_with_token};
 use kontiki_proto::v1::kv_server::Kv;
@@ -214,7 +213,7 @@ impl NodeService {
         time: Duration,
     ) -> Result<Scanned, Status> {
         let count_only = request.count_only;
-        let options = ScanOptions::try_from(request).map_err(failed)?;
+        let options = scan_options(request).map_err(failed)?;
         let (client, place) = self.forward(space, time)?;
         let node = self.local.this().node;
         let pages = client.scan_pages(options).map(move |page| {
@@ -249,7 +248,7 @@ impl NodeService {
         request: v1::ChangesRequest,
         time: Duration,
     ) -> Result<Changed, Status> {
-        let options = ChangesOptions::try_from(request).map_err(failed)?;
+        let options = changes_options(request).map_err(failed)?;
         let (client, place) = self.forward(space, time)?;
         let node = self.local.this().node;
         let pages = client.changes(options).map(move |page| {

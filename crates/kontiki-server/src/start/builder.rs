@@ -2,12 +2,10 @@
 //! suits a single node.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::BoxStream;
-use kontiki_client::Dial;
-use kontiki_raft::{HistoryOptions, LogRetention, RaftOptions, SnapshotOptions};
+use kontiki_raft::{HistoryOptions, LogRetention, RaftOptions};
 use kontiki_storage::engine::RocksOptions;
 use kontiki_storage::log::LogOptions;
 use kontiki_tls::{Certificates, Secret};
@@ -402,38 +400,16 @@ impl NodeBuilder {
         self
     }
 
-    /// Marks a new cluster's split keys as taken over from a former cluster, as `restore` and
-    /// `recover` do. It is then unknown which of them a user requested, so the cluster starts with
-    /// merging off. Has no effect on an existing cluster.
-    pub fn inherited_boundaries(mut self, is_inherited: bool) -> Self {
-        self.options.inherits_split_keys = is_inherited;
-        self
-    }
-
-    /// The version that the node reports in its status and metrics. The `kontiki` program adds its
-    /// commit here, so that this crate need not be compiled for each commit.
-    pub fn version(mut self, version: &'static str) -> Self {
-        self.options.version = Some(version);
-        self
-    }
-
-    /// Names the function that makes the node's [`Dial`], for its connections to other nodes.
-    /// `kontiki local` uses it to cut and delay links.
-    pub fn dial_with(mut self, make: fn() -> Arc<dyn Dial>) -> Self {
-        self.options.dial = Some(make);
-        self
-    }
-
     /// Replaces the data directory, so that a test can start another node with the same settings.
     pub fn data_dir(mut self, data_dir: impl Into<PathBuf>) -> Self {
         self.options.data_dir = data_dir.into();
         self
     }
 
-    /// The chunks and timeouts of snapshots. For tests.
+    /// Changes the options that only the program, a restore and tests set.
     #[doc(hidden)]
-    pub fn snapshots(mut self, snapshots: SnapshotOptions) -> Self {
-        self.options.snapshots = snapshots;
+    pub fn with_options(mut self, change: impl FnOnce(&mut NodeOptions)) -> Self {
+        change(&mut self.options);
         self
     }
 

@@ -245,6 +245,7 @@ impl Node {
     }
 
     /// Lists a problem of this node's settings that only the `kontiki` program can see.
+    #[doc(hidden)]
     pub fn note_problem(&self, problem: Problem) {
         self.parts.this.problems.note("program", [problem.on(self.id())]);
     }

@@ -355,8 +355,11 @@ async fn a_node_that_was_away_for_long_is_caught_up_by_a_snapshot() {
         let retention =
             LogRetention { entries_per_group: 16, every_ms: 20, ..LogRetention::default() };
         let snapshots = SnapshotOptions { chunk_bytes: 4096, ..SnapshotOptions::default() };
-        *options =
-            options.clone().log_retention(retention).snapshots(snapshots).http("127.0.0.1:0");
+        *options = options
+            .clone()
+            .log_retention(retention)
+            .with_options(|all| all.snapshots = snapshots)
+            .http("127.0.0.1:0");
     }
 
     let mut nodes = start(&options).await;

@@ -7,7 +7,7 @@ use kontiki_types::txn::ReadRange;
 use kontiki_types::{CallError, Condition, Error, KeyRange, Reject, Version, key, limits};
 
 use super::Transaction;
-use crate::client::batch::WriteBatch;
+use crate::client::batch::batch_of;
 
 impl Transaction {
     /// Sends the writes, with all reads as conditions.
@@ -48,7 +48,7 @@ impl Transaction {
         let committed = if self.leases.is_empty() {
             self.in_time().commit(write.into()).await.map(|seen| seen.value.1)
         } else {
-            let mut batch = WriteBatch::from(write);
+            let mut batch = batch_of(write);
             batch.leases = std::mem::take(&mut self.leases);
             Box::pin(self.in_time().write(batch)).await
         };

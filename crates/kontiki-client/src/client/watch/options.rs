@@ -170,40 +170,35 @@ impl WatchOptions {
     }
 }
 
-#[doc(hidden)]
-impl TryFrom<&v1::CreateWatch> for WatchOptions {
-    type Error = Reject;
-
-    /// Builds the options from a gRPC watch request that is not addressed to a particular
-    /// partition.
-    fn try_from(create: &v1::CreateWatch) -> Result<Self, Reject> {
-        if create.until_version != 0 {
-            return Err(Reject::invalid(
-                "until_version needs a route; leave it out, and cancel the watch when its mark \
-                 reaches that version",
-            ));
-        }
-        if create.in_order && create.unordered {
-            return Err(contradiction("it sets both `in_order` and `unordered`"));
-        }
-        let from = match &create.from {
-            None => Start::Now,
-            Some(create_watch::From::Mark(resume_token)) => {
-                Start::ResumeToken(Mark::from_bytes(resume_token)?)
-            }
-            Some(create_watch::From::AfterVersion(version)) => Start::Version(Version(*version)),
-        };
-        let (start, end) = convert::watch::bounds(create)?;
-        Ok(Self {
-            start,
-            end,
-            from,
-            rows_first: create.rows_first,
-            in_order: !create.unordered,
-            may_reload: false,
-            filters: convert::watch::filters(create),
-        })
+/// Builds the options from a gRPC watch request that is not addressed to a particular
+/// partition.
+pub fn watch_options(create: &v1::CreateWatch) -> Result<WatchOptions, Reject> {
+    if create.until_version != 0 {
+        return Err(Reject::invalid(
+            "until_version needs a route; leave it out, and cancel the watch when its mark \
+             reaches that version",
+        ));
     }
+    if create.in_order && create.unordered {
+        return Err(contradiction("it sets both `in_order` and `unordered`"));
+    }
+    let from = match &create.from {
+        None => Start::Now,
+        Some(create_watch::From::Mark(resume_token)) => {
+            Start::ResumeToken(Mark::from_bytes(resume_token)?)
+        }
+        Some(create_watch::From::AfterVersion(version)) => Start::Version(Version(*version)),
+    };
+    let (start, end) = convert::watch::bounds(create)?;
+    Ok(WatchOptions {
+        start,
+        end,
+        from,
+        rows_first: create.rows_first,
+        in_order: !create.unordered,
+        may_reload: false,
+        filters: convert::watch::filters(create),
+    })
 }
 
 fn contradiction(why: &str) -> Reject {

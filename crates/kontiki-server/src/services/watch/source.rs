@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
-use kontiki_client::rpc::Delivery;
-use kontiki_client::{Client, Update, WatchOptions};
+use kontiki_client::rpc::{Delivery, watch_options};
+use kontiki_client::{Client, Update};
 use kontiki_proto::convert::Space;
 use kontiki_proto::{convert, v1};
 use kontiki_types::CallError;
@@ -92,7 +92,7 @@ impl Sources {
         space: Space,
         create: &v1::CreateWatch,
     ) -> Result<Source, CallError> {
-        let options = WatchOptions::try_from(create)?;
+        let options = watch_options(create)?;
         let token_bytes = if let Some(v1::create_watch::From::Mark(resume_token)) = &create.from {
             resume_token.len()
         } else {
