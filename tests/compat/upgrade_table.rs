@@ -180,10 +180,32 @@ async fn a_count_trusts_no_entries_after_the_write_of_an_older_client() {
     let record = client.get("items/.schema").await.expect("read").expect("a record");
     assert!(record.value.ends_with(b"\t"), "the table is marked as exact");
 
-    let row = new.items.stored_key(&1);
+    delete_as_an_older_client(&node, new.items.stored_key(&1).as_ref()).await;
+    assert!(new.even().await.is_empty());
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_older_client_pays_for_no_read_while_the_level_is_held() {
+    let (node, client, _folder) = start_node(Level::OLDEST).await;
+    let new = Current::open(&client, "items", 1);
+    new.items.put(&1, &item(0)).await.expect("written");
+    let reads = || {
+        let counter = r#"kontiki_operations_total{operation="read",outcome="ok"}"#;
+        node.metrics().lines().find(|line| line.starts_with(counter)).expect("a read").to_owned()
+    };
+
+    let before = reads();
+    delete_as_an_older_client(&node, new.items.stored_key(&1).as_ref()).await;
+    assert_eq!(reads(), before);
+    node.stop().await;
+}
+
+async fn delete_as_an_older_client(node: &Node, row: &[u8]) {
+    let client = node.client();
     let map = client.map();
-    let home = map.lookup(&key::internal(client.namespace_id(), row.as_ref())).expect("a home");
-    let delete = v1::op::Op::Delete(v1::DeleteOp { key: row.as_ref().to_vec().into() });
+    let home = map.lookup(&key::internal(client.namespace_id(), row)).expect("a home");
+    let delete = v1::op::Op::Delete(v1::DeleteOp { key: row.to_vec().into() });
     let request = v1::WriteRequest {
         ops: vec![v1::Op { op: Some(delete) }],
         route: Some(convert::route_to(Route { partition: home.id, epoch: home.epoch })),
@@ -192,6 +214,4 @@ async fn a_count_trusts_no_entries_after_the_write_of_an_older_client() {
     let endpoint = Channel::from_shared(format!("http://{}", node.addr())).expect("an address");
     let mut kv = KvClient::new(endpoint.connect().await.expect("connects"));
     kv.write(request).await.expect("deleted");
-    assert!(new.even().await.is_empty());
-    node.stop().await;
 }
