@@ -1,4 +1,4 @@
-# Build from the root of the repository: docker build --file deploy/Dockerfile --tag kontiki:0.1.13 .
+# Build from the root of the repository: docker build --file deploy/Dockerfile --tag kontiki:0.1.14 .
 
 # Both stages use the same Debian release, because the program links to its C and C++ libraries.
 FROM rust:1.100-slim-bookworm AS build

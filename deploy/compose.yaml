@@ -9,7 +9,7 @@ x-credentials: &credentials
   KONTIKI_INSECURE: "${KONTIKI_INSECURE:-}"
 
 x-node: &node
-  image: kontiki:0.1.13
+  image: kontiki:0.1.14
   # The service n1 builds the image.
   pull_policy: never
   command:
