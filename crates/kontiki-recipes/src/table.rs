@@ -179,6 +179,8 @@ impl<K: DecodeKey + fmt::Debug, V> TableNeedsVersion<K, V> {
     /// - A put keeps the JSON content of the stored row that `V` does not know, or fails with
     ///   [`SchemaError::NewerRow`]. A custom [`Codec`] must keep such content itself.
     /// - A lookup in an index that may lack rows fails with [`SchemaError::UnfinishedIndex`].
+    ///   While the nearest replica lags, a unique lookup may instead return a row that has the
+    ///   value.
     /// - Once a higher version has called [`Table::upgrade`], writes fail with
     ///   [`SchemaError::Outdated`].
     ///
