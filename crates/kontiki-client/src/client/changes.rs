@@ -15,7 +15,7 @@ use kontiki_proto::{convert, v1};
 use kontiki_types::limits::{SCAN_PAGE_BYTES_MAX, SCAN_ROWS_MAX};
 use kontiki_types::namespace::Remembered;
 use kontiki_types::read::{Change, Changes, ReadData};
-use kontiki_types::{CallError, Error, KeyRange, ReadLevel, Reject, Token, Version, limits};
+use kontiki_types::{CallError, Error, KeyRange, Read, ReadLevel, Reject, Token, Version, limits};
 
 use super::Client;
 use super::key::copied;
@@ -157,10 +157,12 @@ impl Pager {
             });
         }
 
+        let level = ReadLevel::Snapshot(version);
+        let read = |range| Read::Changes(Changes { range, ..self.left.clone() });
         let (served, subrange) =
-            router.changes_page(&self.left, version, self.client.call()).await?;
+            router.page(&self.left.range, false, read, &level, self.client.call()).await?;
         let partition = served.partition;
-        let seen = served.seen(&ReadLevel::Snapshot(version));
+        let seen = served.seen(&level);
         let ReadData::Changes { changes, resume } = served.reply.data else {
             return Err(CallError::unavailable(
                 "the node answered with something other than changes",

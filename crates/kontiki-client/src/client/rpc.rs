@@ -31,8 +31,8 @@ use crate::endpoint::request::{
 use crate::endpoint::status::NodeStatus;
 use crate::options::ClientOptions;
 use crate::remote::{KnownCluster, Remote};
-use crate::router::Extent;
 use crate::router::peers::Peers;
+use crate::router::{Extent, Recency};
 
 /// Creates the client that is embedded in a node. Requests for `node` are function calls on
 /// `local`, and requests for other nodes go through `dial`. The first call fetches the partition
@@ -140,7 +140,7 @@ impl Rpc<'_> {
 
     /// Returns whether the given ranges of internal keys are unchanged since they were read.
     pub async fn validate(self, reads: Vec<ReadRange>) -> Result<bool, Error> {
-        self.0.validate(reads).await
+        self.0.validate(reads, Recency::Linearizable).await
     }
 
     /// Reads the clock (the latest version) of the partition that contains `key`. An empty key

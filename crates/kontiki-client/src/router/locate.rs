@@ -5,6 +5,9 @@ use kontiki_types::{Descriptor, PartitionId, PartitionMap, Reject};
 
 use super::Location;
 
+/// Why a request for a range waits for a newer map.
+pub(super) const RANGE_UNKNOWN: &str = "the map has no partition for the range yet";
+
 /// Returns the rejection of a request that was divided by an outdated map.
 pub(crate) fn moved(partition: PartitionId) -> Reject {
     Reject::StaleEpoch { partition, descriptors: Vec::new() }

@@ -1,14 +1,15 @@
 //! Routes reads and advances partition clocks. To read several partitions at one version, their
 //! clocks must first be advanced to that version.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all, try_join_all};
-use kontiki_types::read::{Changes, Scan};
 use kontiki_types::{
     CallError, KeyRange, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, Version,
 };
 
-use super::locate::{locate_key, locate_partition, moved};
+use super::locate::{RANGE_UNKNOWN, locate_key, locate_partition, moved};
 use super::{Aim, Call, Failure, Location, Router, Target};
 use crate::endpoint::EndpointExt as _;
 use crate::endpoint::request::AdvanceClock;
@@ -43,69 +44,34 @@ impl Router {
             let Some((first, rest)) = keys.split_first() else { return Location::Nowhere };
             let Some(at) = map.index_of(first) else { return Location::Nowhere };
             let home = &map.partitions[at];
-            match rest.iter().find(|key| !home.range.contains(key)) {
-                None => Location::At(at, Read::Get { keys: keys.to_vec() }),
-                Some(other) => Location::Across(Reject::CrossPartition {
-                    key_a: first.clone(),
-                    first: home.id,
-                    key_b: other.clone(),
-                    second: map.index_of(other).map_or(home.id, |at| map.partitions[at].id),
-                }),
+            if rest.iter().all(|key| home.range.contains(key)) {
+                Location::At(at, Read::Get { keys: keys.to_vec() })
+            } else {
+                Location::Across(moved(home.id))
             }
         })
         .await
     }
 
-    /// Reads the next page of `scan.range` in scan direction, from the partition that currently
-    /// holds those keys.
+    /// Reads the next page of a range, from the partition that currently holds its first keys, or
+    /// its last ones. `read` makes the request for that partition's part, which is returned too.
     pub(crate) async fn page(
         &self,
-        scan: &Scan,
-        level: &ReadLevel,
-        call: Call,
-    ) -> Result<(Served, KeyRange), Failure> {
-        self.page_as(Read::Scan, scan, level, call).await
-    }
-
-    /// Like [`Router::page`], where `kind` says whether the rows are returned or counted.
-    pub(crate) async fn page_as(
-        &self,
-        kind: fn(Scan) -> Read,
-        scan: &Scan,
+        range: &KeyRange,
+        reverse: bool,
+        read: impl Fn(KeyRange) -> Read + Sync,
         level: &ReadLevel,
         mut call: Call,
     ) -> Result<(Served, KeyRange), Failure> {
         let subrange = parking_lot::Mutex::new(KeyRange::default());
-        let served = self
-            .read(level, &mut call, |map| {
-                let Some(at) = near_end(map, scan) else { return Location::Nowhere };
-                let range = scan.range.intersect(&map.partitions[at].range);
-                *subrange.lock() = range.clone();
-                Location::At(at, kind(Scan { range, ..scan.clone() }))
-            })
-            .await?;
-        Ok((served, subrange.into_inner()))
-    }
-
-    /// Reads the first page of changes in `changes.range` at a version, from the partition that
-    /// currently holds the start of the range.
-    pub(crate) async fn changes_page(
-        &self,
-        changes: &Changes,
-        at: Version,
-        mut call: Call,
-    ) -> Result<(Served, KeyRange), Failure> {
-        let subrange = parking_lot::Mutex::new(KeyRange::default());
-        let served = self
-            .read(&ReadLevel::Snapshot(at), &mut call, |map| {
-                let Some(home) = map.index_of(&changes.range.start) else {
-                    return Location::Nowhere;
-                };
-                let range = changes.range.intersect(&map.partitions[home].range);
-                *subrange.lock() = range.clone();
-                Location::At(home, Read::Changes(Changes { range, ..changes.clone() }))
-            })
-            .await?;
+        let place = |map: &PartitionMap| {
+            let at = if reverse { last_partition(map, range) } else { map.index_of(&range.start) };
+            let Some(at) = at else { return Location::Nowhere };
+            let part = range.intersect(&map.partitions[at].range);
+            *subrange.lock() = part.clone();
+            Location::At(at, read(part))
+        };
+        let served = self.read(level, &mut call, place).await?;
         Ok((served, subrange.into_inner()))
     }
 
@@ -120,14 +86,16 @@ impl Router {
         self.read(level, &mut call, place).await.map_err(Failure::into_call)
     }
 
-    /// The clock of one partition.
-    async fn clock(
-        &self,
+    /// The clock of one partition. The future is boxed because of recursion: a read may need to
+    /// fetch clocks, which is itself a read.
+    fn clock<'a>(
+        &'a self,
         partition: PartitionId,
-        level: &ReadLevel,
+        level: &'a ReadLevel,
         mut call: Call,
-    ) -> Result<Served, Failure> {
-        self.read(level, &mut call, |map| locate_partition(map, partition, Read::Clock)).await
+    ) -> BoxFuture<'a, Result<Version, Failure>> {
+        let place = move |map: &PartitionMap| locate_partition(map, partition, Read::Clock);
+        Box::pin(async move { Ok(self.read(level, &mut call, place).await?.reply.clock) })
     }
 
     /// Returns whether the cached map has the whole range in one partition.
@@ -148,36 +116,27 @@ impl Router {
             let view = self.map.view();
             let touched = shape(&view.map, range);
             if touched.is_empty() {
-                self.refresh_and_pause(
-                    &mut call,
-                    view.generation,
-                    "the map has no partition for the range yet",
-                )
-                .await?;
+                self.refresh_and_pause(&mut call, view.generation, RANGE_UNKNOWN).await?;
                 continue;
             }
 
             match self.align_clocks(range, &touched, level, &call).await {
-                Ok(Some(version)) => return Ok(version),
-                Ok(None) => self.regrouped(&mut call, moved(touched[0].0)).await?,
-                Err(Failure::Across(_)) => {
-                    let why = "a partition of the range is gone";
-                    self.refresh_and_pause(&mut call, view.generation, why).await?;
-                }
+                Ok(version) => return Ok(version),
+                Err(Failure::Across(_)) => self.regrouped(&mut call, moved(touched[0].0)).await?,
                 Err(Failure::Call(error)) => return Err(error),
             }
         }
     }
 
     /// Advances the `touched` partitions to the highest of their clocks, and returns that version.
-    /// Returns `None` if the range has other partitions by then.
+    /// Fails with `Failure::Across` if the range has other partitions by then.
     async fn align_clocks(
         &self,
         range: &KeyRange,
         touched: &[(PartitionId, u64)],
         level: &ReadLevel,
         call: &Call,
-    ) -> Result<Option<Version>, Failure> {
+    ) -> Result<Version, Failure> {
         let clocks = try_join_all(
             touched.iter().map(|(partition, _)| self.clock(*partition, level, call.part_of_read())),
         )
@@ -185,49 +144,39 @@ impl Router {
 
         // If a partition has split in the meantime, the new partition's clock was not read, and it
         // does not advance with its parent's clock.
-        let has_changed = || shape(&self.map.view().map, range) != touched;
-        if has_changed() {
-            return Ok(None);
-        }
+        let check_shape = || match shape(&self.map.view().map, range) == touched {
+            true => Ok(()),
+            false => Err(Failure::Across(moved(touched[0].0))),
+        };
+        check_shape()?;
 
-        let version = clocks.iter().map(|served| served.reply.clock).max().unwrap_or_default();
-        let behind = clocks.iter().filter(|served| served.reply.clock < version);
-        try_join_all(behind.map(|served| self.advance(served.partition, version, call.part())))
-            .await?;
-        Ok((!has_changed()).then_some(version))
+        let partitions = touched.iter().map(|(partition, _)| *partition);
+        let version = self.advance_to_highest(partitions.zip(clocks).collect(), call).await?;
+        check_shape().map(|()| version)
     }
 
-    /// Advances the clocks of several partitions. A snapshot read itself advances those that a
-    /// split or merge has created since.
-    pub(crate) async fn advance_all(
+    /// Advances partitions to the highest of their clocks, and returns that version.
+    pub(crate) async fn advance_to_highest(
         &self,
-        partitions: Vec<PartitionId>,
-        to: Version,
-        call: Call,
-    ) -> Result<(), CallError> {
-        for advanced in join_all(
-            partitions.into_iter().map(|partition| self.advance(partition, to, call.part())),
-        )
-        .await
-        {
-            if let Err(Failure::Call(error)) = advanced {
-                return Err(error);
-            }
+        clocks: BTreeMap<PartitionId, Version>,
+        call: &Call,
+    ) -> Result<Version, CallError> {
+        let highest = clocks.values().copied().max().unwrap_or_default();
+        let behind = clocks.into_iter().filter(|(_, clock)| *clock < highest);
+        try_join_all(behind.map(|(partition, _)| self.advance(partition, highest, call))).await?;
+        Ok(highest)
+    }
+
+    /// Advances one partition's clock to at least `to`, unless a merge has removed that partition.
+    /// A snapshot read itself advances those that a split or merge has created since.
+    async fn advance(&self, id: PartitionId, to: Version, call: &Call) -> Result<(), CallError> {
+        match self.advance_where(|map| locate_partition(map, id, ()), to, call.part()).await {
+            Ok(_) | Err(Failure::Across(_)) => Ok(()),
+            Err(Failure::Call(error)) => Err(error),
         }
-        Ok(())
     }
 
-    /// Advances one partition's clock to at least `to`.
-    pub(crate) async fn advance(
-        &self,
-        partition: PartitionId,
-        to: Version,
-        call: Call,
-    ) -> Result<Version, Failure> {
-        Ok(self.advance_where(|map| locate_partition(map, partition, ()), to, call).await?.1)
-    }
-
-    /// Like [`Router::advance`], but for the partition that holds a key.
+    /// Advances the clock of the partition that holds a key.
     pub(crate) async fn advance_at(
         &self,
         key: &[u8],
@@ -260,24 +209,15 @@ impl Router {
     ) -> Result<(), Failure> {
         if !self.has_seen(version) {
             let users = || {
-                let view = self.map.view();
-                shape(&view.map, &KeyRange::all())
-                    .into_iter()
-                    .filter(|(id, _)| *id != PartitionId::SYSTEM)
-                    .collect::<Vec<_>>()
+                let all = shape(&self.map.view().map, &KeyRange::all()).into_iter();
+                Vec::from_iter(all.filter(|(id, _)| *id != PartitionId::SYSTEM))
             };
 
             let generation = self.map.view().generation;
             let asked = users();
-            let clocks = join_all(
-                asked.iter().map(|(partition, _)| self.clock_boxed(*partition, call.part())),
-            )
-            .await;
-            let newest = clocks
-                .iter()
-                .filter_map(|clock| clock.as_ref().ok().copied())
-                .max()
-                .unwrap_or_default();
+            let clock = |(id, _): &(_, _)| self.clock(*id, &ReadLevel::Linearizable, call.part());
+            let clocks = join_all(asked.iter().map(clock)).await;
+            let newest = clocks.iter().flatten().copied().max().unwrap_or_default();
             if newest < version {
                 if asked.is_empty() || users() != asked {
                     // A partition missing from the map may have reached the version. Refresh the
@@ -291,24 +231,7 @@ impl Router {
             }
         }
 
-        match self.advance(partition, version, call.part()).await {
-            // If a merge has removed the partition, the retried read finds the partition that now
-            // holds its keys.
-            Ok(_) | Err(Failure::Across(_)) => Ok(()),
-            Err(failure) => Err(failure),
-        }
-    }
-
-    /// Reads a partition's clock. The future is boxed because of recursion: a read may need to
-    /// fetch clocks, which is itself a read.
-    fn clock_boxed(
-        &self,
-        partition: PartitionId,
-        call: Call,
-    ) -> BoxFuture<'_, Result<Version, Failure>> {
-        Box::pin(async move {
-            Ok(self.clock(partition, &ReadLevel::Linearizable, call).await?.reply.clock)
-        })
+        Ok(self.advance(partition, version, call).await?)
     }
 }
 
@@ -319,12 +242,9 @@ pub(super) fn shape(map: &PartitionMap, range: &KeyRange) -> Vec<(PartitionId, u
     touched.map(|descriptor| (descriptor.id, descriptor.epoch.bounds)).collect()
 }
 
-/// Returns the position in the map of the partition that holds the scan's next keys.
-fn near_end(map: &PartitionMap, scan: &Scan) -> Option<usize> {
-    if !scan.reverse {
-        return map.index_of(&scan.range.start);
-    }
-    let end = &scan.range.end;
+/// Returns the position in the map of the partition that holds the last keys of a range.
+fn last_partition(map: &PartitionMap, range: &KeyRange) -> Option<usize> {
+    let end = &range.end;
     let at = match end.is_empty() {
         true => map.partitions.len(),
         false => map.partitions.partition_point(|descriptor| descriptor.range.start < *end),
@@ -333,5 +253,5 @@ fn near_end(map: &PartitionMap, scan: &Scan) -> Option<usize> {
     // After a split, the cached map may lack the partition at the end of the range. The scan must
     // not skip its keys.
     let own = &map.partitions[at].range;
-    (own.overlaps(&scan.range) && own.intersect(&scan.range).end == *end).then_some(at)
+    (own.overlaps(range) && own.intersect(range).end == *end).then_some(at)
 }

@@ -10,7 +10,7 @@ use kontiki_types::command::Route;
 use kontiki_types::txn::{Outcome, ReadRange, StepReply, TxnStep};
 use kontiki_types::{CallError, PartitionMap, Reject, Version, limits};
 
-use super::locate::locate_route;
+use super::locate::{RANGE_UNKNOWN, locate_route};
 use super::{Aim, Call, Failure, Router, Target};
 use crate::endpoint::request::ApplyTxnStep;
 use crate::endpoint::{Endpoint, EndpointExt as _};
@@ -52,12 +52,7 @@ impl Router {
         loop {
             let view = self.map.view();
             let Some(groups) = by_partition(&view.map, reads) else {
-                self.refresh_and_pause(
-                    &mut call,
-                    view.generation,
-                    "the map has no partition for the range yet",
-                )
-                .await?;
+                self.refresh_and_pause(&mut call, view.generation, RANGE_UNKNOWN).await?;
                 continue;
             };
 
@@ -99,7 +94,7 @@ impl Router {
         &self,
         route: Route,
         mut left: Vec<ReadRange>,
-        at_least: Option<Version>,
+        mut at_least: Option<Version>,
         mut call: Call,
     ) -> Result<Option<Version>, Failure> {
         let largest = left
@@ -109,22 +104,14 @@ impl Router {
             .unwrap_or_default();
         let most =
             (limits::REQUEST_BYTES_MAX / largest.max(1)).clamp(1, limits::BATCH_GET_KEYS_MAX);
-        let locate = |map: &PartitionMap| locate_route(map, route);
-
-        let (target, ()) = self.target(&mut call, Aim::Leader, locate).await?;
-        let own = Box::pin(self.validate_locally(&call, &target, &left, most, at_least)).await;
-        if let Some(unchanged) = own {
-            return Ok(unchanged);
-        }
 
         let mut count = if left.len() > PROBED_ABOVE { 1 } else { most };
         let mut lowest = Version::MAX;
         while !left.is_empty() {
             let reads = left.split_off(left.len().saturating_sub(count));
-            let send = |target: &Target, (), time| {
-                target.endpoint.validate(target.route, reads.clone(), None, time)
-            };
-            let (_, Some(clock)) = self.perform(&mut call, Aim::Leader, locate, send).await? else {
+            let Some(clock) =
+                Box::pin(self.validate_once(route, &reads, at_least, &mut call)).await?
+            else {
                 return Ok(None);
             };
             // Every write and every lock advances the partition's clock, so ranges that were read
@@ -132,44 +119,41 @@ impl Router {
             left.retain(|read| read.since < clock);
             count = most;
             lowest = lowest.min(clock);
+            at_least = Some(clock);
         }
         Ok(Some(lowest))
     }
 
-    /// Validates ranges at the embedded node's replica, `most` at a time. A follower is confirmed
-    /// once, unless it has reached `at_least`. Returns `None` if the leader must be asked instead.
-    async fn validate_locally(
+    /// Sends one request to the embedded node's replica, or else to the leader. That replica needs
+    /// no quorum if it has reached `at_least`. Returns the clock at which the ranges are unchanged.
+    async fn validate_once(
         &self,
-        call: &Call,
-        target: &Target,
+        route: Route,
         reads: &[ReadRange],
-        most: usize,
-        mut at_least: Option<Version>,
-    ) -> Option<Option<Version>> {
-        let mut lowest = Version::MAX;
-        for reads in reads.chunks(most) {
-            let send = |at_least: Option<Version>| {
-                move |to: &dyn Endpoint, time: Duration| {
-                    to.validate(target.route, reads.to_vec(), at_least, time)
-                }
-            };
+        at_least: Option<Version>,
+        call: &mut Call,
+    ) -> Result<Option<Version>, Failure> {
+        let locate = |map: &PartitionMap| locate_route(map, route);
+        let (target, ()) = self.target(call, Aim::Leader, locate).await?;
 
-            let mut answer = None;
-            if at_least.is_some() {
-                // A stale reader must not depend on a quorum, whose failures pause the replica.
-                let way = self.own_replica(call, target)?;
-                answer = self.ask_follower(call, target, way, send(at_least)).await;
-            }
-            if answer.is_none() {
-                let way = self.follower_for(call, target, None)?;
-                answer = self.ask_follower(call, target, way, send(None)).await;
-            }
-
-            let Some(clock) = answer? else { return Some(None) };
-            lowest = lowest.min(clock);
-            at_least = Some(clock);
+        // A stale reader must not depend on a quorum, whose failures pause the replica.
+        let send =
+            |to: &dyn Endpoint, time| to.validate(target.route, reads.to_vec(), at_least, time);
+        if let Some(way) = at_least.and_then(|_| self.own_replica(call, &target))
+            && let Some(answer) = self.ask_follower(call, &target, way, send).await
+        {
+            return Ok(answer);
         }
-        Some(Some(lowest))
+
+        let send = |to: &dyn Endpoint, time| to.validate(target.route, reads.to_vec(), None, time);
+        if let Some(way) = self.follower_for(call, &target, None)
+            && let Some(answer) = self.ask_follower(call, &target, way, send).await
+        {
+            return Ok(answer);
+        }
+        let send =
+            |to: &Target, (), time| to.endpoint.validate(to.route, reads.to_vec(), None, time);
+        Ok(self.perform(call, Aim::Leader, locate, send).await?.1)
     }
 
     /// Applies a step of a two-phase commit. Fails with `StaleEpoch` if the partition's range epoch
@@ -211,11 +195,6 @@ fn by_partition(
 ) -> Option<BTreeMap<usize, Vec<ReadRange>>> {
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for read in reads {
-        let first = map.index_of(&read.range.start)?;
-        if map.partitions[first].range.contains_range(&read.range) {
-            groups.entry(first).or_default().push(ReadRange::clone(read));
-            continue;
-        }
         for (at, range) in map.cut(&read.range)? {
             groups.entry(at).or_default().push(ReadRange { range, since: read.since });
         }

@@ -6,7 +6,6 @@
 //! have seen it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,10 +16,7 @@ use crate::client::keys::user;
 
 #[derive(Default)]
 pub(super) struct Buffer {
-    /// The writes from `Transaction::put` and `Transaction::delete` whose keys no later batch
-    /// touches. They apply after `ops`. `None` is a delete.
-    plain: BTreeMap<Bytes, Option<Bytes>>,
-    /// All other operations, in order, except for appends.
+    /// The operations, in order, except for appends.
     ops: Vec<Op<Bytes>>,
     /// For each key, the positions in `ops` that determine its value: at most one put or delete,
     /// followed by any counter increments.
@@ -39,34 +35,26 @@ pub(super) struct Buffer {
 impl Buffer {
     /// Returns the number of operations.
     pub(super) fn len(&self) -> usize {
-        self.plain.len() + self.ops.len() + self.appends.len()
+        self.ops.len() + self.appends.len()
     }
 
-    /// Buffers a put, or a delete if `value` is `None`.
+    /// Buffers a put, or a delete if `value` is `None`. It replaces an earlier one of the same key,
+    /// unless another operation depends on that.
     pub(super) fn set(&mut self, key: Bytes, value: Option<Bytes>) {
-        self.plain.insert(key, value);
+        let op = match value {
+            Some(value) => Op::Put { key, value },
+            None => Op::Delete { key },
+        };
+        match self.positions.get(op.key()).map(Vec::as_slice) {
+            Some(&[at]) if self.ops[at].is_plain() => self.ops[at] = op,
+            _ => self.push(op),
+        }
     }
 
     /// Buffers the conditions and operations of a batch.
     pub(super) fn extend(&mut self, batch: Write<Bytes>) {
         self.conditions.extend(batch.conditions);
-        for op in batch.ops {
-            // Move only the entries of `plain` that this operation touches into `ops`, ahead of it.
-            // The others stay in `plain`, where later writes can still replace them.
-            let range = op.span();
-            let affected = self
-                .plain
-                .range::<Bytes, _>(&range.start..)
-                .take_while(|(key, _)| range.contains(key));
-            for earlier in affected
-                .map(|(key, value)| plain_op((key.clone(), value.clone())))
-                .collect::<Vec<_>>()
-            {
-                self.plain.remove(earlier.key());
-                self.push(earlier);
-            }
-            self.push(op);
-        }
+        batch.ops.into_iter().for_each(|op| self.push(op));
     }
 
     fn push(&mut self, op: Op<Bytes>) {
@@ -98,17 +86,12 @@ impl Buffer {
     /// Returns whether a buffered write overwrites or deletes the key, so that the transaction does
     /// not see its stored row.
     pub(super) fn hides(&self, key: &[u8]) -> bool {
-        self.plain.contains_key(key)
-            || self.cleared.iter().any(|range| range.contains(key))
+        self.cleared.iter().any(|range| range.contains(key))
             || self.ops_of(key).any(|op| !matches!(op, Op::Add { .. } | Op::Touch { .. }))
     }
 
     /// Returns the expiry that the buffered writes give a key, or `None` if they leave it alone.
     pub(super) fn ttl(&self, key: &[u8]) -> Option<Ttl> {
-        if self.plain.contains_key(key) {
-            return Some(Ttl::Unlimited);
-        }
-
         let after = |ms: &u64| Ttl::Remaining(Duration::from_millis(*ms));
         let last = *self.positions.get(key)?.last()?;
         self.ops[..=last].iter().rev().filter(|op| op.key() == key).find_map(|op| match op {
@@ -131,18 +114,8 @@ impl Buffer {
     }
 
     pub(super) fn keys_in(&self, range: &KeyRange) -> impl Iterator<Item = &Bytes> {
-        let from = (Bound::Included(&range.start), Bound::Unbounded);
-        let plain = self
-            .plain
-            .range::<Bytes, _>(from)
-            .map(|(key, _)| key)
-            .take_while(|key| range.contains(key));
-        plain.chain(
-            self.positions
-                .range::<Bytes, _>(from)
-                .map(|(key, _)| key)
-                .take_while(|key| range.contains(key)),
-        )
+        let following = self.positions.range::<Bytes, _>(&range.start..);
+        following.map(|(key, _)| key).take_while(|key| range.contains(key))
     }
 
     /// Returns the row that the transaction sees after its buffered writes are applied to `stored`.
@@ -158,9 +131,6 @@ impl Buffer {
             value: if keys_only { Bytes::new() } else { value },
             version: Version::ZERO,
         };
-        if let Some(value) = self.plain.get(key) {
-            return Ok(value.clone().map(own));
-        }
         let mut row = stored.filter(|_| !self.hides(key));
         for op in self.ops_of(key) {
             let value = match op {
@@ -211,16 +181,8 @@ impl Buffer {
 
     /// Returns the write that commits the transaction. Its own conditions follow the given ones.
     pub(super) fn into_write(self, mut conditions: Vec<Condition<Bytes>>) -> Write<Bytes> {
-        let Self { plain, ops, appends, conditions: required, .. } = self;
-        conditions.extend(required);
-        let ops = appends.into_iter().chain(ops).chain(plain.into_iter().map(plain_op)).collect();
+        conditions.extend(self.conditions);
+        let ops = self.appends.into_iter().chain(self.ops).collect();
         Write { epoch: Epoch::default(), request: None, conditions, ops }
-    }
-}
-
-fn plain_op((key, value): (Bytes, Option<Bytes>)) -> Op<Bytes> {
-    match value {
-        Some(value) => Op::Put { key, value },
-        None => Op::Delete { key },
     }
 }

@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use kontiki_types::read::{ReadData, Scan};
 use kontiki_types::txn::ReadRange;
 use kontiki_types::{
-    Error, ErrorKind, KeyRange, PartitionId, ReadLevel, Reject, Row, Token, Version, counter,
+    Error, ErrorKind, KeyRange, PartitionId, Read, ReadLevel, Reject, Row, Token, Version, counter,
     limits,
 };
 
@@ -16,7 +16,7 @@ use super::toolkit::TransactionExt as _;
 use super::{Mode, Transaction};
 use crate::client::keys::internal;
 use crate::client::scan::{ScanOptions, covered};
-use crate::router::Call;
+use crate::router::{Call, Recency};
 
 /// The maximum number of rows in one page of a transaction's scan. One range condition can cover
 /// such a page at the commit, and a node's admission control allows many pages of this size
@@ -221,7 +221,8 @@ impl Transaction {
             doubtful.map(|range| ReadRange { range, since: snapshot.version }).collect();
 
         // Reading the latest state is always correct, so a failed validation counts as a change.
-        if !self.in_time().validate(doubtful).boxed().await.unwrap_or(false) {
+        if !self.in_time().validate(doubtful, Recency::Linearizable).boxed().await.unwrap_or(false)
+        {
             self.snapshot = None;
         }
     }
@@ -263,7 +264,9 @@ impl Transaction {
         self.begin_read().await;
         self.turns.begin_batch(1);
         let level = self.level();
-        let page = self.client.router().page(scan, &level, self.read_call()).await;
+        let read = |range| Read::Scan(Scan { range, ..*scan });
+        let router = self.client.router();
+        let page = router.page(&scan.range, scan.reverse, read, &level, self.read_call()).await;
         let (served, subrange) =
             page.map_err(|failure| self.read_failed(self.client.failed(failure.into_call())))?;
         let since = served.seen(&level);

@@ -18,23 +18,15 @@ const KEPT_BYTES_MAX: usize = 16 * 1024 * 1024;
 pub(super) struct Scans {
     /// The read set, by the start of each piece. The pieces do not overlap.
     pieces: BTreeMap<Bytes, Piece>,
-    /// The pages whose rows are kept, by their start. They may overlap, but none contains another.
-    pages: BTreeMap<Bytes, Page>,
     kept_bytes: usize,
 }
 
 /// The part of a page that no earlier page has covered.
-#[derive(Clone)]
 struct Piece {
     read: ReadRange,
     rows: usize,
-}
-
-struct Page {
-    range: KeyRange,
-    /// The stored rows, in ascending order.
-    rows: Vec<Row>,
-    bytes: usize,
+    /// Its stored rows, in ascending order, if they are kept.
+    kept: Option<Vec<Row>>,
 }
 
 impl Scans {
@@ -53,27 +45,30 @@ impl Scans {
     /// Adds a page with its stored rows, which are in either order. What an earlier page has
     /// covered keeps that page's version.
     pub(super) fn add(&mut self, read: &ReadRange, rows: &[Row], has_values: bool) {
-        let mut rows = rows.to_vec();
-        rows.sort_by(|a, b| a.key.cmp(&b.key));
+        let mut rows = Vec::from_iter(rows);
+        rows.sort_by_key(|row| &row.key);
+
+        // The rows share one buffer, so keeping some of them keeps all.
+        let size = |row: &&Row| size_of::<Row>() + row.key.len() + row.value.len();
+        let kept_bytes = self.kept_bytes + rows.iter().map(size).sum::<usize>();
+        let is_kept = has_values && kept_bytes <= KEPT_BYTES_MAX;
 
         for range in self.gaps(&read.range) {
-            let first = rows.partition_point(|row| row.key < range.start);
-            let count = rows[first..].partition_point(|row| range.contains(&row.key));
-            self.pieces.insert(
-                range.start.clone(),
-                Piece { read: ReadRange { range, since: read.since }, rows: count },
-            );
-        }
-
-        if has_values {
-            self.keep(read.range.clone(), rows);
+            let inside = &rows[rows.partition_point(|row| row.key < range.start)..];
+            let inside = &inside[..inside.partition_point(|row| range.contains(&row.key))];
+            let kept = is_kept.then(|| inside.iter().copied().cloned().collect());
+            let read = ReadRange { range, since: read.since };
+            self.pieces.insert(read.range.start.clone(), Piece { read, rows: inside.len(), kept });
+            if is_kept {
+                self.kept_bytes = kept_bytes;
+            }
         }
     }
 
     /// Returns the parts of a range that have not been scanned.
     fn gaps(&self, range: &KeyRange) -> Vec<KeyRange> {
-        let first = at_or_before(&self.pieces, &range.start)
-            .map_or(&range.start, |piece| &piece.read.range.start);
+        let first =
+            self.piece_at(&range.start).map_or(&range.start, |piece| &piece.read.range.start);
         let following = self.pieces.range::<Bytes, _>(first..).map(|(_, piece)| &piece.read.range);
         let scanned =
             following.take_while(|scanned| range.end.is_empty() || scanned.start < range.end);
@@ -94,49 +89,29 @@ impl Scans {
         gaps
     }
 
-    fn keep(&mut self, range: KeyRange, rows: Vec<Row>) {
-        let bytes: usize =
-            rows.iter().map(|row| size_of::<Row>() + row.key.len() + row.value.len()).sum();
-        let is_known = at_or_before(&self.pages, &range.start)
-            .is_some_and(|page| page.range.contains_range(&range));
-        if is_known || self.kept_bytes + bytes > KEPT_BYTES_MAX {
-            return;
-        }
-
-        let inside = self
-            .pages
-            .range::<Bytes, _>(&range.start..)
-            .take_while(|(_, page)| range.contains_range(&page.range));
-        let inside: Vec<_> = inside.map(|(start, _)| start.clone()).collect();
-        self.kept_bytes -= inside
-            .iter()
-            .filter_map(|start| self.pages.remove(start))
-            .map(|page| page.bytes)
-            .sum::<usize>();
-
-        self.kept_bytes += bytes;
-        self.pages.insert(range.start.clone(), Page { range, rows, bytes });
-    }
-
     /// Drops the rows. The read set stays.
     pub(super) fn forget_rows(&mut self) {
-        self.pages.clear();
+        self.pieces.values_mut().for_each(|piece| piece.kept = None);
         self.kept_bytes = 0;
     }
 
-    /// Returns what a get of the key would return, and the version of that read, if a kept page
-    /// covers the key.
+    /// Returns what a get of the key would return, and the version of that read, if the rows around
+    /// the key are kept.
     pub(super) fn get(&self, key: &Bytes) -> Option<(Option<Row>, Version)> {
-        let page = at_or_before(&self.pages, key).filter(|page| page.range.contains(key))?;
-        let found = page.rows.binary_search_by(|row| row.key.cmp(key)).ok();
-        Some((found.map(|at| Row { key: user(key), ..page.rows[at].clone() }), self.since(key)?))
+        let Piece { read, kept, .. } = self.piece_at(key)?;
+        let rows = kept.as_ref()?;
+        let found = rows.binary_search_by(|row| row.key.cmp(key)).ok();
+        Some((found.map(|at| Row { key: user(key), ..rows[at].clone() }), read.since))
     }
 
     /// Returns the version after which the commit's range conditions notice any write to the key.
     pub(super) fn since(&self, key: &[u8]) -> Option<Version> {
-        at_or_before(&self.pieces, key)
-            .filter(|piece| piece.read.range.contains(key))
-            .map(|piece| piece.read.since)
+        self.piece_at(key).map(|piece| piece.read.since)
+    }
+
+    fn piece_at(&self, key: &[u8]) -> Option<&Piece> {
+        let mut before = self.pieces.range::<[u8], _>((Bound::Unbounded, Bound::Included(key)));
+        before.next_back().map(|(_, piece)| piece).filter(|piece| piece.read.range.contains(key))
     }
 
     /// Returns the read set as few ranges, each small enough for a condition at any cluster level.
@@ -145,26 +120,21 @@ impl Scans {
     /// either validated the older piece or found the newer one unchanged. The versions of different
     /// partitions have no such relation.
     pub(super) fn joined(&self, map: &PartitionMap) -> Vec<ReadRange> {
-        let mut pieces: Vec<_> = self.pieces.values().cloned().collect();
-        pieces.dedup_by(|next, last| {
-            let joins = last.read.range.end == next.read.range.start
-                && last.rows + next.rows <= limits::CONDITION_RANGE_KEYS_MAX
-                && map.index_of(&last.read.range.start) == map.index_of(&next.read.range.start);
+        let mut pieces: Vec<_> =
+            self.pieces.values().map(|piece| (piece.read.clone(), piece.rows)).collect();
+        pieces.dedup_by(|(next, next_rows), (last, rows)| {
+            let joins = last.range.end == next.range.start
+                && *rows + *next_rows <= limits::CONDITION_RANGE_KEYS_MAX
+                && map.index_of(&last.range.start) == map.index_of(&next.range.start);
             if joins {
-                last.read.range.end = next.read.range.end.clone();
-                last.read.since = last.read.since.min(next.read.since);
-                last.rows += next.rows;
+                last.range.end = next.range.end.clone();
+                last.since = last.since.min(next.since);
+                *rows += *next_rows;
             }
             joins
         });
-        pieces.into_iter().map(|piece| piece.read).collect()
+        pieces.into_iter().map(|(read, _)| read).collect()
     }
-}
-
-fn at_or_before<'m, T>(map: &'m BTreeMap<Bytes, T>, key: &[u8]) -> Option<&'m T> {
-    map.range::<[u8], _>((Bound::Unbounded, Bound::Included(key)))
-        .next_back()
-        .map(|(_, value)| value)
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use kontiki_types::Row;
 
 use super::Transaction;
 use crate::client::reads::Found;
+use crate::router::Recency;
 
 /// A get of a busy key repeats at most this many earlier reads, each of a value of at most this
 /// size.
@@ -62,7 +63,7 @@ impl Transaction {
         let client = self.in_time();
         while reads.len() > 1 {
             let later = reads.split_off(reads.len() / 2);
-            if client.validate(reads.clone()).await.ok()? {
+            if client.validate(reads.clone(), Recency::Linearizable).await.ok()? {
                 reads = later;
             }
         }

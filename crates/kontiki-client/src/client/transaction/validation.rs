@@ -70,7 +70,7 @@ impl Transaction {
         let recency = Recency::AtLeast(version);
         if !self.fresh.iter().any(|fresh| fresh.has_newer_row) {
             let doubts = self.fresh.iter().map(|fresh| fresh.doubt.clone()).collect();
-            if self.in_time().validate_as(doubts, recency).await? {
+            if self.in_time().validate(doubts, recency).await? {
                 return Ok(());
             }
         }

@@ -16,8 +16,8 @@ use kontiki_types::namespace::Remembered;
 use kontiki_types::read::{ReadData, Scan};
 use kontiki_types::watch::{Event, Filters, Frontier, Mark, Subscription};
 use kontiki_types::{
-    CallError, ClusterId, Error, ErrorKind, KeyRange, PartitionId, ReadLevel, Reject, Version,
-    limits,
+    CallError, ClusterId, Error, ErrorKind, KeyRange, PartitionId, Read, ReadLevel, Reject,
+    Version, limits,
 };
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -252,8 +252,9 @@ impl Watcher {
             bytes_max: limits::SCAN_PAGE_BYTES_MAX,
         };
         let level = ReadLevel::Snapshot(self.frontier().lowest());
+        let read = |range| Read::Scan(Scan { range, ..scan });
         let (served, subrange) =
-            self.client.router().page(&scan, &level, self.client.call()).await?;
+            self.client.router().page(&scan.range, false, read, &level, self.client.call()).await?;
         self.client.observe(served.partition, served.seen(&level));
         let ReadData::Page { rows, resume } = served.reply.data else {
             return Err(CallError::unavailable("the node answered with something other than rows"));
