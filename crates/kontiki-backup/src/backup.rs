@@ -27,7 +27,7 @@ use kontiki_types::{ClusterId, Error};
 use self::job::{Job, broken_chain};
 use self::lineage::Lineage;
 use crate::blocking::blocking;
-use crate::error::{bad_file, cancelled, internal, usage};
+use crate::error::{bad_file, cancelled, usage};
 use crate::format::PART_BYTES;
 use crate::format::chain::{Chain, Stored};
 use crate::pace::Pace;
@@ -173,7 +173,7 @@ async fn check(
     // Refresh the partition map, because the backup's contents depend on the cluster level (feature
     // version) in it. An embedded client's map is empty before its first call.
     client.refresh_map().await?;
-    let cluster = client.cluster().ok_or_else(|| internal("the cluster did not report its id"))?;
+    let cluster = contents::cluster_of(client)?;
     if let Some(base) = &base {
         let dir = base.dir.clone();
         let other = base.manifest.cluster;

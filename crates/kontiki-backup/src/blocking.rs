@@ -1,9 +1,10 @@
 //! Runs calls to disks and object stores on tokio's blocking pool, because any of them may hang.
 #![allow(clippy::disallowed_methods, reason = "this crate's interface to threads")]
 
+use std::mem::DropGuard;
+
 use futures::future::BoxFuture;
 use kontiki_types::{Error, ErrorKind};
-use scopeguard::ScopeGuard;
 use tokio::runtime::Handle;
 
 use crate::error::internal;
@@ -25,7 +26,7 @@ pub(crate) fn blocking<T: Send + 'static>(
 }
 
 /// A value whose `Drop` may block.
-pub(crate) type OffThread<T> = ScopeGuard<T, fn(T)>;
+pub(crate) type OffThread<T> = DropGuard<T, fn(T)>;
 
 /// Wraps a value, so that it is dropped on the blocking pool.
 pub(crate) fn off_thread<T: Send + 'static>(value: T) -> OffThread<T> {
@@ -33,5 +34,5 @@ pub(crate) fn off_thread<T: Send + 'static>(value: T) -> OffThread<T> {
         Ok(runtime) => drop(runtime.spawn_blocking(move || drop(value))),
         Err(_) => drop(value),
     };
-    scopeguard::guard(value, release)
+    DropGuard::new(value, release)
 }

@@ -1,6 +1,7 @@
 //! The errors that this crate raises itself. They are ordinary [`Error`]s, whose [`Cause`] says
 //! what has failed.
 
+use std::path::Path;
 use std::{fmt, io};
 
 use kontiki_types::{Error, ErrorKind, Fault};
@@ -75,12 +76,14 @@ pub(crate) fn io_error(action: impl fmt::Display, error: &io::Error) -> Error {
 
 /// Creates the error for a failed I/O operation on a file of a backup. Adds advice if the disk is
 /// full.
-pub(crate) fn failed(action: &str, place: impl fmt::Display, error: &io::Error) -> Error {
-    let failure = io_error(format!("{action} {place}"), error);
-    if Fault::is_out_of_space(error) {
-        return failure.with_advice("free space on that disk and run the same command again");
+pub(crate) fn failed(action: &str, place: impl fmt::Display) -> impl FnOnce(io::Error) -> Error {
+    move |error| {
+        let failure = io_error(format!("{action} {place}"), &error);
+        if Fault::is_out_of_space(&error) {
+            return failure.with_advice("free space on that disk and run the same command again");
+        }
+        failure
     }
-    failure
 }
 
 /// Creates the error for a file or directory with invalid or unexpected contents.
@@ -126,4 +129,9 @@ impl ErrorExt for Error {
     fn is_bad_file(&self) -> bool {
         Cause::of(self) == Some(Cause::Contents)
     }
+}
+
+/// Like [`io_error`], for an action on a file or folder.
+pub(crate) fn on_path(action: &str, path: impl AsRef<Path>) -> impl FnOnce(io::Error) -> Error {
+    move |error| io_error(format!("{action} {}", path.as_ref().display()), &error)
 }

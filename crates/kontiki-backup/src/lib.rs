@@ -97,14 +97,18 @@ pub use store::Location;
 pub use store::s3::S3;
 pub use summary::Summary;
 
-/// The items that `kontiki recover`, `import`, `export` and `namespace create` share with backups.
+/// The items that other commands of the `kontiki` program share with backups.
 pub mod shared {
     pub use kontiki_types::lease::{Expiring, wall_ms_between};
 
     pub use crate::format::row::{SavedRow, lifetimes};
     #[cfg(feature = "rocksdb")]
     pub use crate::rebuild::{Plan, place::TargetDir, tables::Intake};
+    pub use crate::report::{
+        millis, show_bytes, show_duration, show_time, time_of, timestamp, wall_ms,
+    };
     pub use crate::restore::namespace::recreate_pinned;
+    pub use crate::store::local::{names, remove_all, unless_missing};
 }
 
 #[cfg(test)]

@@ -58,7 +58,7 @@ pub(crate) async fn load(
             while let Some(written) = under_way.next().await {
                 copied += written?;
             }
-            copied += Copied { rows: 1, bytes: (row.key.len() + row.value.len()) as u64 };
+            copied += row.size();
             import
                 .push(
                     row.into_pair()
@@ -126,14 +126,8 @@ struct Batch {
 
 impl Batch {
     fn from(client: Client, first: &[u8]) -> Self {
-        let id = client.namespace_id();
-        let map = client.map();
-        let end = map
-            .lookup(&key::internal(id, first))
-            .map(|home| &home.range.end)
-            .filter(|end| key::namespace_of(end) == id);
         Self {
-            partition_end: end.map(|end| end.slice(key::NAMESPACE_PREFIX_BYTES..)),
+            partition_end: partition_end(&client, first),
             client,
             puts: WriteBatch::new(),
             bytes: 0,
@@ -159,4 +153,12 @@ impl Batch {
         let copied = Copied { rows: puts.len() as u64, bytes: bytes as u64 };
         Box::pin(async move { client.write(puts).await.map(|_| copied) })
     }
+}
+
+/// Returns the end of the partition that holds a key, unless the namespace ends first.
+fn partition_end(client: &Client, user: &[u8]) -> Option<Bytes> {
+    let id = client.namespace_id();
+    let end = client.map().lookup(&key::internal(id, user))?.range.end.clone();
+    (!end.is_empty() && key::namespace_of(&end) == id)
+        .then(|| end.slice(key::NAMESPACE_PREFIX_BYTES..))
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use jiff::Timestamp;
+use jiff::fmt::friendly::{Designator, SpanPrinter};
 
 /// The last millisecond of the year 9999, which every platform can represent.
 const TIME_MS_MAX: u64 = 253_402_300_799_999;
@@ -80,7 +81,7 @@ fn contain(callback: impl FnOnce()) {
 }
 
 /// Formats a size for display: `512 B`, `1.5 KiB`, `64.0 MiB`.
-pub(crate) fn show_bytes(bytes: u64) -> String {
+pub fn show_bytes(bytes: u64) -> String {
     let units = ["KiB", "MiB", "GiB", "TiB", "PiB"];
     let power = (bytes.max(1).ilog(1024) as usize).min(units.len());
     match power.checked_sub(1) {
@@ -90,22 +91,22 @@ pub(crate) fn show_bytes(bytes: u64) -> String {
 }
 
 /// Converts a time in ms since the Unix epoch to a `SystemTime`.
-pub(crate) fn time_of(ms: u64) -> SystemTime {
+pub fn time_of(ms: u64) -> SystemTime {
     UNIX_EPOCH + Duration::from_millis(ms.min(TIME_MS_MAX))
 }
 
 /// Converts a time for printing, saturating.
-pub(crate) fn timestamp(time: SystemTime) -> Timestamp {
+pub fn timestamp(time: SystemTime) -> Timestamp {
     Timestamp::try_from(time).unwrap_or(Timestamp::MAX)
 }
 
 /// Formats a time in ms since the Unix epoch as RFC 3339, in UTC.
-pub(crate) fn show_time(ms: u64) -> String {
+pub fn show_time(ms: u64) -> String {
     format!("{:.3}", timestamp(time_of(ms)))
 }
 
 /// Converts a duration to ms, saturating.
-pub(crate) fn millis(duration: Duration) -> u64 {
+pub fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -114,8 +115,21 @@ pub(crate) fn millis(duration: Duration) -> u64 {
     clippy::disallowed_methods,
     reason = "this crate's interface to the wall clock: a restore has no cluster to ask"
 )]
-pub(crate) fn wall_ms() -> u64 {
+pub fn wall_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, millis)
+}
+
+/// Formats an exact span of time, as an option accepts it: `500ms`, `1m 30s`, `2d 4h`.
+pub fn show_duration(time: Duration) -> String {
+    let days = time.as_secs() / 86_400;
+    let rest = time - Duration::from_secs(days * 86_400);
+    let printer = SpanPrinter::new().designator(Designator::HumanTime);
+    let shown = printer.unsigned_duration_to_string(&rest);
+    match days {
+        0 => shown,
+        _ if rest.is_zero() => format!("{days}d"),
+        _ => format!("{days}d {shown}"),
+    }
 }
 
 #[cfg(test)]

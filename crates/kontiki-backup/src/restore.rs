@@ -110,7 +110,9 @@ impl Restore {
     /// backups of the chain, oldest first.
     pub async fn verify(self) -> Result<Vec<Summary>, Error> {
         let chain = self.open().await?;
-        chain.verify().await?;
+        for backup in chain.links() {
+            backup.verify(Pace::default()).await?;
+        }
         Ok(summaries(&chain))
     }
 
@@ -152,7 +154,7 @@ impl Restore {
                 "{dir} differs from the cluster at its version ({tally}), first at the key \"{}\" \
                  of the namespace {}; make a full backup",
                 key::escape(&first[key::NAMESPACE_PREFIX_BYTES..]),
-                namespace.map(|namespace| namespace.name).unwrap_or_default()
+                namespace.map_or_default(|namespace| namespace.name)
             )));
         }
 
@@ -239,7 +241,7 @@ fn send(
 ) -> Result<(), Error> {
     let is_wanted = || feed.is_open();
     let mut expired = 0;
-    feed.send(merge::rows_noting(chain, namespaces, None, &is_wanted, |_| expired += 1)?)?;
+    feed.send(merge::rows(chain, namespaces, None, &is_wanted, |_| expired += 1)?)?;
     reporter.note_expired(expired);
     Ok(())
 }

@@ -139,20 +139,17 @@ impl Location {
 
     /// See [`Store::exists`].
     pub(crate) fn exists(&self) -> Result<bool, Error> {
-        self.store.exists(&self.path).map_err(|error| failed("looking for", self, &error))
+        self.store.exists(&self.path).map_err(failed("looking for", self))
     }
 
     /// Reads a small file. Returns `None` if it does not exist.
     pub(crate) fn read(&self) -> Result<Option<Vec<u8>>, Error> {
-        match self.store.read(&self.path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            read => read.map(Some).map_err(|error| failed("reading", self, &error)),
-        }
+        local::unless_missing(self.store.read(&self.path)).map_err(failed("reading", self))
     }
 
     /// See [`Store::walk`].
     pub(crate) fn walk(&self, mut visit: impl FnMut(Item) -> ControlFlow<()>) -> Result<(), Error> {
-        self.store.walk(&self.path, &mut visit).map_err(|error| failed("listing", self, &error))
+        self.store.walk(&self.path, &mut visit).map_err(failed("listing", self))
     }
 
     /// See [`Store::create_new`].
@@ -162,9 +159,7 @@ impl Location {
 
     /// Removes a file, if it exists.
     pub(crate) fn remove(&self) -> Result<(), Error> {
-        self.store
-            .remove(std::slice::from_ref(&self.path))
-            .map_err(|error| failed("removing", self, &error))
+        self.store.remove(std::slice::from_ref(&self.path)).map_err(failed("removing", self))
     }
 }
 

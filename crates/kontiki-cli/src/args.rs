@@ -28,7 +28,5 @@ pub mod typed;
 pub use copies::{BackupTo, Restore, RestoreInto, RestorePrefix};
 pub use effect::warnings;
 pub use empty::refuse_empty;
-pub use high::{
-    Condition, Expiry, Export, Guarded, HighArgs, Import, KeySpan, Source, Target, Task,
-};
+pub use high::{Expiry, Export, Guarded, HighArgs, Import, Source, Target, Task};
 pub use low::{LowArgs, OutputFormat};

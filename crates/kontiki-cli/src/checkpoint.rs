@@ -3,9 +3,10 @@
 //! checkpoint is therefore never used with another input file, or with a store that lacks the
 //! imported rows.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use kontiki::admin::{ClusterId, NamespaceId};
+use kontiki_backup::shared::unless_missing;
 use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
@@ -72,18 +73,12 @@ impl Checkpoint {
 
     /// Reads a checkpoint; `None` if there is none.
     pub fn load(path: &Path) -> Result<Option<Self>, Failure> {
-        let text = match crate::paths::read_small(path) {
-            Ok(text) => text,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => {
-                let failure =
-                    Failure::file(format!("reading the checkpoint {}", path.display()), &error);
-                return Err(failure.with_advice(
-                    "use --restart to import from the start, or --state FILE for another \
-                     checkpoint",
-                ));
-            }
-        };
+        let read = unless_missing(crate::paths::read_small(path)).map_err(|error| {
+            Failure::on_path("reading the checkpoint", path)(error).with_advice(
+                "use --restart to import from the start, or --state FILE for another checkpoint",
+            )
+        });
+        let Some(text) = read? else { return Ok(None) };
         let broken = |why: String| {
             let path = path.display();
             Failure::bad_file(format!(
@@ -106,9 +101,7 @@ impl Checkpoint {
     /// checkpoint after a power failure only causes some puts to be repeated.
     pub fn save(&self, path: &Path) -> Result<(), Failure> {
         let fail = Failure::on_path("writing the checkpoint", path);
-        let mut beside = path.as_os_str().to_owned();
-        beside.push(".new");
-        let beside = PathBuf::from(beside);
+        let beside = path.with_added_extension("new");
         let text =
             serde_json::to_string(self).map_err(|error| Failure::internal(error.to_string()))?;
         std::fs::write(&beside, text + "\n").map_err(fail)?;
@@ -121,7 +114,7 @@ impl Checkpoint {
             // Ignore the error if the file does not exist. On a read-only file system, even
             // removing a missing file fails.
             Err(error) if path.exists() => {
-                Err(Failure::file(format!("removing the checkpoint {}", path.display()), &error))
+                Err(Failure::on_path("removing the checkpoint", path)(error))
             }
             _ => Ok(()),
         }

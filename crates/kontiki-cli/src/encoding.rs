@@ -168,8 +168,7 @@ pub fn show_text(text: impl AsRef<[u8]>) -> String {
 
 fn escape(out: &mut String, bytes: &[u8]) {
     for byte in bytes {
-        out.push_str("\\x");
-        out.push_str(&hex::encode([*byte]));
+        *out += &format!("\\x{byte:02x}");
     }
 }
 

@@ -155,5 +155,10 @@ pub fn finish() {
     }
 }
 
+/// Writes a remark to standard error, after the name of the program.
+pub fn note(text: &str) {
+    say(&format!("kontiki: {text}"));
+}
+
 #[cfg(test)]
 mod tests;

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
 
+use crate::failure::Failure;
 use crate::text::unquoted;
 
 /// The limit of [`read_small`]: ten times an operating system's CA bundle.
@@ -105,6 +106,11 @@ pub fn read_small(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, why));
     }
     Ok(bytes)
+}
+
+/// Removes a file, or a folder with its contents, if it exists.
+pub fn remove(path: &Path) -> Result<(), Failure> {
+    kontiki_backup::shared::remove_all(path).map_err(Failure::on_path("removing", path))
 }
 
 #[cfg(test)]

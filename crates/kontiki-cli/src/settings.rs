@@ -20,7 +20,7 @@ mod local;
 mod location;
 mod otel;
 
-use std::ffi::OsString;
+use std::ffi::OsStr;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -33,9 +33,8 @@ use kontiki::{EtcdOptions, Level, NodeId, RaftOptions, limits};
 pub use backups::Backups;
 pub use credentials::{CredentialSources, Credentials};
 pub use diagnostics::Diagnostics;
-use file::SettingValue;
+use file::SettingsFile;
 pub use file::{Mention, SettingList};
-use flags::SettingsFile;
 pub use flags::{CredentialArgs, LogFormat, ServerArgs};
 use given::{Given, Source, Sources};
 pub use local::LocalServer;
@@ -191,7 +190,7 @@ impl ServerSettings {
     /// Merges the flags with the settings file and the defaults. The node itself checks that the
     /// values are consistent.
     pub fn load(args: ServerArgs, encoding: Encoding) -> Result<Self, Failure> {
-        let (file, path) = SettingsFile::named(args.config.as_deref())?;
+        let (file, path) = SettingsFile::named(args.get("config"))?;
         let container = args.container.clone();
         let merged = Self::merge(args, container.with_defaults(file), &path, encoding)?;
         Ok(container.complete(merged))
@@ -222,7 +221,7 @@ impl ServerSettings {
         let etcd = etcd::options(&from)?;
         let diagnostics = Diagnostics::merge(&from)?;
         let backups = Backups::merge(&from)?;
-        let data = path_setting(args.data, file.data, path)?.ok_or_else(|| {
+        let data = path_setting(args.get("data"), file.line("data"), path)?.ok_or_else(|| {
             Failure::config(
                 "no data directory is given: use --data DIR, KONTIKI_DATA, or data = \"DIR\" in \
                  the settings file",
@@ -299,13 +298,14 @@ impl ServerSettings {
             diagnostics,
             doubts: names.iter().flatten().filter_map(quoted).collect(),
             problems: Vec::new(),
+            log: file.line("log"),
             in_file: file.mentions,
             was_open: args.container.was_open.is_some(),
             zone: line("zone").unwrap_or_default(),
             leader_zone: line("leader_zone").unwrap_or_default(),
             spread_leaders: from.is_on("spread_leaders")?,
             cluster_name: line("cluster_name").unwrap_or_default(),
-            log: file.log.map(|SettingValue(log)| log),
+
             log_format: from.read("log_format", word)?,
         })
     }
@@ -393,20 +393,17 @@ fn quoted(name: &Given) -> Option<String> {
 
 /// Returns the path from a flag or variable, or otherwise from the settings file at `path`.
 fn path_setting(
-    typed: Option<OsString>,
-    file: Option<SettingValue>,
+    typed: Option<&OsStr>,
+    line: Option<String>,
     path: &Path,
 ) -> Result<Option<PathBuf>, Failure> {
     let typed = typed.filter(|typed| !typed.is_empty()).map(|typed| (typed, Path::new("")));
     // A path in the settings file is relative to that file, not to the working directory.
     let folder = path.parent().unwrap_or(Path::new(""));
-    let in_file = || {
-        file.filter(|SettingValue(line)| !line.is_empty())
-            .map(|SettingValue(line)| (OsString::from(line), folder))
-    };
+    let in_file = line.as_ref().filter(|line| !line.is_empty()).map(|line| (line.as_ref(), folder));
     typed
-        .or_else(in_file)
-        .map(|(given, folder)| paths::setting(&given, folder).map_err(Failure::config))
+        .or(in_file)
+        .map(|(given, folder)| paths::setting(given, folder).map_err(Failure::config))
         .transpose()
 }
 

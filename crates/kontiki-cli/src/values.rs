@@ -5,12 +5,14 @@ pub mod addresses;
 pub mod amounts;
 pub mod times;
 
+pub use kontiki_backup::shared::{
+    millis, show_bytes, show_duration, show_time, time_of, timestamp, wall_ms,
+};
+
 use std::ffi::OsStr;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::ValueEnum;
 use clap::builder::{EnumValueParser, PossibleValue, TypedValueParser};
-use jiff::fmt::friendly::{Designator, SpanPrinter};
 use kontiki::admin::{ClusterId, PartitionId};
 use kontiki::{NodeId, ReadLevel, Token, Version};
 
@@ -153,28 +155,13 @@ pub fn show_token(token: &Token) -> String {
         .iter()
         .map(|(partition, version)| format!("{}@{version}", partition.0))
         .collect();
-    let cluster = token.cluster.map(|cluster| format!("{cluster}/")).unwrap_or_default();
+    let cluster = token.cluster.map_or_default(|cluster| format!("{cluster}/"));
     cluster + &parts.join(",")
 }
 
 /// Marks an estimated size that has yet to be verified: `~1.5 GiB`.
 pub fn mark_unverified(size: String, is_unverified: bool) -> String {
     if is_unverified { format!("~{size}") } else { size }
-}
-
-/// Bytes for people: `512 B`, `1.5 KiB`, `64.0 MiB`.
-pub fn show_bytes(bytes: u64) -> String {
-    let units = ["KiB", "MiB", "GiB", "TiB", "PiB"];
-    let mut size = bytes as f64;
-    let mut unit = None;
-    for next in units {
-        if size < 1024.0 {
-            break;
-        }
-        size /= 1024.0;
-        unit = Some(next);
-    }
-    unit.map_or_else(|| format!("{bytes} B"), |unit| format!("{size:.1} {unit}"))
 }
 
 /// A count for people: `1 key`, `7 keys`.
@@ -184,30 +171,6 @@ pub fn counted(number: u64, noun: &str) -> String {
 
 pub fn show_rows(rows: u64) -> String {
     counted(rows, "row")
-}
-
-/// Converts a time in ms since the Unix epoch. The result is at most the end of the year 9999,
-/// because later times cannot be formatted.
-pub fn time_of(ms: u64) -> SystemTime {
-    UNIX_EPOCH + Duration::from_millis(ms.min(253_402_300_799_999))
-}
-
-/// Converts a time for printing in RFC 3339, saturating. `{:.3}` shows its milliseconds.
-pub fn timestamp(time: SystemTime) -> jiff::Timestamp {
-    jiff::Timestamp::try_from(time).unwrap_or(jiff::Timestamp::MAX)
-}
-
-/// An exact span of time, as an option accepts it: `500ms`, `1m 30s`, `2d 4h`.
-pub fn show_duration(time: Duration) -> String {
-    let days = time.as_secs() / 86_400;
-    let rest = time - Duration::from_secs(days * 86_400);
-    let printer = SpanPrinter::new().designator(Designator::HumanTime);
-    let shown = printer.unsigned_duration_to_string(&rest);
-    match days {
-        0 => shown,
-        _ if rest.is_zero() => format!("{days}d"),
-        _ => format!("{days}d {shown}"),
-    }
 }
 
 /// A span of time for people: `45 s`, `12 m 5 s`, `3 h 20 m`, `2 d 4 h`.

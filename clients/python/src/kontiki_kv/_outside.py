@@ -33,7 +33,7 @@ class OutsideReads:
 
     def forget(self, op: kv_pb2.Op) -> None:
         """Drops the reads of keys that the body changes on purpose. Every run would conflict with itself there."""
-        low = _first_key(op)
+        low = first_key(op)
         high = op.delete_range.end if op.HasField("delete_range") else low + (b"\xff" if op.HasField("append") else b"\0")
 
         def is_apart(start: bytes, end: bytes) -> bool:
@@ -128,16 +128,16 @@ def check_write(connection: object, request: kv_pb2.WriteRequest) -> None:
         if not request.ops or any(op.WhichOneof("op") in ("grant", "end_lease") for op in request.ops):
             continue
         if outside not in _DELIBERATE.get():
-            outside._refused = _first_key(request.ops[0])
+            outside._refused = first_key(request.ops[0])
             raise _mistake(outside._refused)
         if outside._namespace_id == (request.namespace_id or 1):
             for op in request.ops:
                 outside.reads.forget(op)
 
 
-def _first_key(op: kv_pb2.Op) -> bytes:
+def first_key(op: kv_pb2.Op) -> bytes:
     key = op.put.key or op.put_for.key or op.put_keeping_ttl.key or op.add.key or op.touch.key or op.delete.key
-    return key or op.append.prefix or op.delete_range.start
+    return key or op.append.prefix or op.delete_range.start or op.grant.lease.at or op.end_lease.at
 
 
 def note_call(connection: object) -> None:

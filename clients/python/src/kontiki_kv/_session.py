@@ -6,7 +6,7 @@ import weakref
 from ._clock import monotonic
 from ._connection import OPEN_SESSION, WRITE, Connection, backoff
 from ._errors import FutureVersionError, SessionExpiredError
-from ._outside import check_write
+from ._outside import check_write, first_key
 from ._proto import kv_pb2
 
 # A partition remembers 256 KiB of replies for each session. A write may begin while those ahead of it leave room for the largest.
@@ -85,20 +85,7 @@ class _Session:
 
 def _anchor(request: kv_pb2.WriteRequest) -> bytes:
     """Returns the key whose partition remembers the reply."""
-    keys = (
-        op.put.key
-        or op.put_for.key
-        or op.put_keeping_ttl.key
-        or op.add.key
-        or op.touch.key
-        or op.delete.key
-        or op.delete_range.start
-        or op.append.prefix
-        or op.grant.lease.at
-        or op.end_lease.at
-        for op in request.ops
-    )
-    return min(keys if request.ops else (condition.key for condition in request.conditions), default=b"")
+    return min([first_key(op) for op in request.ops] or [condition.key for condition in request.conditions], default=b"")
 
 
 class EarlyWrites:

@@ -10,13 +10,15 @@ use kontiki_client::{Client, ScanOptions};
 use kontiki_types::access::{Fingerprint, Mode, Users};
 use kontiki_types::logins::Logins;
 use kontiki_types::namespace::{DEFAULT_NAME, Namespace, Quotas, Selection};
-use kontiki_types::pinned::{Call, Freshness, Query};
 use kontiki_types::{ClusterId, Descriptor, Error, ErrorKind, NamespaceId, NodeId, Version, key};
 
 use crate::error::ErrorExt as _;
+use crate::error::internal;
+
 use crate::format::manifest::{Base, Manifest};
 use crate::format::row::Pinned;
 use crate::format::settings::SavedSettings;
+use crate::load::versions::revision;
 use crate::report::{Reporter, show_bytes};
 
 /// The namespace in which backup schedules hold their elections. Its keys are leased, so they need
@@ -63,9 +65,7 @@ pub(super) async fn manifest(
     for namespace in &namespaces {
         let own = client.namespace_of(namespace);
         if map.lookup(&key::internal(namespace.id, b"")).is_some_and(Descriptor::is_pinned) {
-            let newest =
-                own.rpc().pinned(Call::Query(Query::Members, Freshness::Linearizable)).await;
-            pinned.insert(namespace.id, newest.map_err(Error::from)?.revision);
+            pinned.insert(namespace.id, revision(&own).await?);
         } else {
             others.push(own);
         }
@@ -78,10 +78,10 @@ pub(super) async fn manifest(
         version = try_join_all(asked).await?.into_iter().fold(version, Version::max);
     }
 
-    let revoked =
-        if only.is_none() { revoked_keys(client, reporter).await? } else { BTreeMap::new() };
-    let settings =
-        if only.is_none() { settings_of(client).await? } else { SavedSettings::default() };
+    let (revoked, settings) = match only {
+        None => (revoked_keys(client, reporter).await?, settings_of(client).await?),
+        Some(_) => Default::default(),
+    };
 
     let logins = if only.is_none() || !pinned.is_empty() {
         logins_of(client, &mut users, reporter).await?
@@ -277,4 +277,9 @@ async fn users_of(client: &Client, reporter: &Reporter) -> Result<Users, Error> 
 /// Returns the replication factors and the split limits.
 async fn settings_of(client: &Client) -> Result<SavedSettings, Error> {
     Ok(SavedSettings::new(&client.replication().await?, client.partition_settings().await?))
+}
+
+/// Returns the id of the cluster, which a client knows once it has fetched the map.
+pub(crate) fn cluster_of(client: &Client) -> Result<ClusterId, Error> {
+    client.cluster().ok_or_else(|| internal("the cluster did not report its id"))
 }

@@ -64,7 +64,7 @@ pub(super) fn pages(
     let version = manifest.version;
     let after = manifest.after();
     let is_internal = manifest.has_internal_keys();
-    let continued = base.map(|base| base.manifest.namespace_ids()).unwrap_or_default();
+    let continued = base.map_or_default(|base| base.manifest.namespace_ids());
     let lowest = *manifest.header(1).versions().start();
     let is_of_all = manifest.only().is_none();
     let all = manifest.namespaces();
@@ -72,7 +72,7 @@ pub(super) fn pages(
     let pinned = manifest.pinned();
     let following =
         all.iter().skip(1).map(|next| key::internal(next.id, b"")).chain([Bytes::new()]);
-    let in_base = base.map(|base| base.manifest.pinned()).unwrap_or_default();
+    let in_base = base.map_or_default(|base| base.manifest.pinned());
     let plan = |(namespace, following): (&Namespace, Bytes)| {
         let compared =
             base.cloned().zip(in_base.get(&namespace.id).copied()).map(|(base, after)| Continued {
@@ -186,7 +186,7 @@ fn of_pinned(client: Client, revision: Revision) -> Pages {
 
         let changes =
             found.pairs.into_iter().filter_map(SavedRow::of_pair).map(Entry::from).collect();
-        let start = next.as_ref().map(|next| next.range.start.clone()).unwrap_or_default();
+        let start = next.as_ref().map_or_default(|next| next.range.start.clone());
         let page = Page { changes, next: start, ..Page::default() };
         Ok(Some((page, (client, next))))
     };

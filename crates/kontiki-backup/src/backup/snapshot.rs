@@ -12,7 +12,6 @@ use super::contents;
 use super::page::Pages;
 use super::pages::{Age, pages};
 use crate::blocking::blocking;
-use crate::error::internal;
 use crate::format::snapshot::SnapshotWriter;
 use crate::report::Reporter;
 
@@ -39,7 +38,7 @@ async fn begin(client: Client, namespace: String) -> Result<(SnapshotWriter, Pag
         ..Reporter::default()
     };
     client.refresh_map().await?;
-    let cluster = client.cluster().ok_or_else(|| internal("the cluster did not report its id"))?;
+    let cluster = contents::cluster_of(&client)?;
     let manifest = contents::manifest(&client, Some(&namespace), cluster, None, &reporter).await?;
     // Unlike other backups of one namespace, a snapshot represents the whole store, as in etcd, so
     // it includes the users.

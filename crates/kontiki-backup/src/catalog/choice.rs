@@ -324,8 +324,7 @@ impl Choice {
         };
         let ends = [history.members.first(), history.members.last()];
         let [from, to] = ends.map(|member| show_time(member.map_or(0, |member| member.time_ms)));
-        let name =
-            history.members.last().map(|member| member.manifest.cluster_name()).unwrap_or_default();
+        let name = history.members.last().map_or_default(|member| member.manifest.cluster_name());
         Offer {
             rows,
             line: format!(
@@ -359,7 +358,8 @@ fn count_rows(chain: &Chain) -> Option<u64> {
     if chain.links().iter().map(|link| link.manifest.totals().2).sum::<u64>() > COUNTED_BYTES_MAX {
         return None;
     }
-    let rows = merge::rows(chain, chain.newest().manifest.namespace_ids(), None, &|| true).ok()?;
+    let rows =
+        merge::rows(chain, chain.newest().manifest.namespace_ids(), None, &|| true, |_| {}).ok()?;
     rows.map(|row| row.ok().map(|_| 1_u64)).sum()
 }
 

@@ -234,7 +234,7 @@ impl Chain {
     /// Returns the chain that a backup will have once it is complete.
     pub(crate) fn ending_in(new: Arc<Stored>, base: Option<&Location>) -> Result<Self, Error> {
         let mut links =
-            base.map(Self::to_continue).transpose()?.map(|chain| chain.links).unwrap_or_default();
+            base.map(Self::to_continue).transpose()?.map_or_default(|chain| chain.links);
         links.push(new);
         Ok(Self { links })
     }
@@ -278,14 +278,6 @@ impl Chain {
 
         links.reverse();
         Ok(Self { links })
-    }
-
-    /// Reads every byte of every backup and checks it.
-    pub(crate) async fn verify(&self) -> Result<(), Error> {
-        for backup in &self.links {
-            backup.verify(Pace::default()).await?;
-        }
-        Ok(())
     }
 
     /// The backups, oldest first.

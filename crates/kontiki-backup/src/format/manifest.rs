@@ -2,6 +2,7 @@
 //! preceding lines.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::path::PathBuf;
 
 use bytes::Bytes;
@@ -9,7 +10,7 @@ use kontiki_types::access::{Fingerprint, Mode, Rules, Users};
 use kontiki_types::logins::Logins;
 use kontiki_types::namespace::{self, Namespace};
 use kontiki_types::{ClusterId, Error, NamespaceId, NodeId, Version, key};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use super::part::{Header, Part};
 use super::row::Pinned;
@@ -29,7 +30,7 @@ const FORMAT: u32 = 10;
 #[serde(deny_unknown_fields)]
 pub(crate) struct Base {
     /// The snapshot version of the base backup.
-    #[serde(with = "as_text")]
+    #[serde(serialize_with = "as_text", deserialize_with = "version")]
     pub version: Version,
     /// The checksum of the base's manifest, which identifies the base regardless of its location.
     pub manifest_crc32: u32,
@@ -46,20 +47,20 @@ impl Base {
 }
 
 /// Describes a backup and its parts.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Manifest {
     format: u32,
     /// The Kontiki release that made the backup.
     pub made_by: String,
     /// The id of the cluster that was backed up.
-    #[serde(with = "as_uuid")]
+    #[serde(serialize_with = "as_text", deserialize_with = "cluster_id")]
     pub cluster: ClusterId,
     /// The cluster's name, unless it is the default name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     cluster_name: Option<String>,
     /// The version of the snapshot that the backup holds.
-    #[serde(with = "as_text")]
+    #[serde(serialize_with = "as_text", deserialize_with = "version")]
     pub version: Version,
     /// The base, if the backup is incremental.
     pub base: Option<Base>,
@@ -80,7 +81,7 @@ pub(crate) struct Manifest {
     #[serde(default, skip_serializing_if = "SavedSettings::is_default")]
     pub settings: SavedSettings,
     /// The split keys of the namespace `default`, in hex.
-    #[serde(with = "as_hex")]
+    #[serde(serialize_with = "as_hex", deserialize_with = "hex_keys")]
     pub boundaries: Vec<Bytes>,
     /// The backup's data files (parts), in key order.
     pub parts: Vec<Part>,
@@ -95,21 +96,7 @@ impl Manifest {
         boundaries: Vec<Bytes>,
     ) -> Self {
         let made_by = env!("CARGO_PKG_VERSION").to_owned();
-        Self {
-            format: FORMAT,
-            made_by,
-            cluster,
-            cluster_name: None,
-            version,
-            base,
-            namespaces: None,
-            of_one: false,
-            rules: None,
-            logins: None,
-            settings: SavedSettings::default(),
-            boundaries,
-            parts: Vec::new(),
-        }
+        Self { format: FORMAT, made_by, cluster, version, base, boundaries, ..Self::default() }
     }
 
     /// Records the cluster's name, which a restored cluster inherits.
@@ -200,7 +187,7 @@ impl Manifest {
 
     /// Returns etcd's accounts and roles.
     pub(crate) fn logins(&self) -> Logins {
-        self.logins.as_ref().map(Logins::from).unwrap_or_default()
+        self.logins.as_ref().map_or_default(Logins::from)
     }
 
     /// Returns the namespaces in the backup, ordered by id.
@@ -326,11 +313,8 @@ impl Manifest {
     /// Writes the manifest, which marks the backup as complete, unless the directory already has
     /// one.
     pub(crate) fn save(&self, dir: &Location) -> Result<(), Error> {
-        if create_once(&dir.join(MANIFEST), self.sealed()?.as_bytes())? {
-            Ok(())
-        } else {
-            Err(complete_already(dir))
-        }
+        create_once(&dir.join(MANIFEST), self.sealed()?.as_bytes())?
+            .ok_or_else(|| complete_already(dir))
     }
 }
 
@@ -362,63 +346,27 @@ struct Formatted {
     format: u32,
 }
 
-/// Serializes versions as strings, because they exceed the 53-bit integer precision of many JSON
-/// readers.
-mod as_text {
-    use kontiki_types::Version;
-    use serde::{Deserialize, Deserializer, Serializer, de};
-
-    pub(crate) fn serialize<S: Serializer>(
-        version: &Version,
-        serializer: S,
-    ) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(version)
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<Version, D::Error> {
-        String::deserialize(deserializer)?.parse().map(Version).map_err(de::Error::custom)
-    }
+/// Serializes a value as a string. Versions need that, because they exceed the 53-bit integer
+/// precision of many JSON readers.
+fn as_text<S: Serializer>(value: &impl Display, to: S) -> Result<S::Ok, S::Error> {
+    to.collect_str(value)
 }
 
-mod as_uuid {
-    use kontiki_types::ClusterId;
-    use serde::{Deserialize, Deserializer, Serializer, de};
-
-    pub(crate) fn serialize<S: Serializer>(
-        cluster: &ClusterId,
-        serializer: S,
-    ) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(cluster)
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<ClusterId, D::Error> {
-        let text = String::deserialize(deserializer)?;
-        ClusterId::parse(&text)
-            .ok_or_else(|| de::Error::custom(format!("`{text}` is not a cluster id")))
-    }
+fn version<'de, D: Deserializer<'de>>(from: D) -> Result<Version, D::Error> {
+    String::deserialize(from)?.parse().map(Version).map_err(de::Error::custom)
 }
 
-mod as_hex {
-    use bytes::Bytes;
-    use serde::{Deserialize, Deserializer, Serializer, de};
+fn cluster_id<'de, D: Deserializer<'de>>(from: D) -> Result<ClusterId, D::Error> {
+    let text = String::deserialize(from)?;
+    ClusterId::parse(&text)
+        .ok_or_else(|| de::Error::custom(format!("`{text}` is not a cluster id")))
+}
 
-    pub(crate) fn serialize<S: Serializer>(
-        keys: &[Bytes],
-        serializer: S,
-    ) -> Result<S::Ok, S::Error> {
-        serializer.collect_seq(keys.iter().map(hex::encode))
-    }
+fn as_hex<S: Serializer>(keys: &[Bytes], to: S) -> Result<S::Ok, S::Error> {
+    to.collect_seq(keys.iter().map(hex::encode))
+}
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<Vec<Bytes>, D::Error> {
-        let keys = Vec::<String>::deserialize(deserializer)?;
-        keys.iter()
-            .map(|key| hex::decode(key).map(Bytes::from).map_err(de::Error::custom))
-            .collect()
-    }
+fn hex_keys<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Bytes>, D::Error> {
+    let keys = Vec::<String>::deserialize(from)?;
+    keys.iter().map(|key| hex::decode(key).map(Bytes::from).map_err(de::Error::custom)).collect()
 }

@@ -4,11 +4,12 @@
 //! long chain are therefore first merged in groups, each into a temporary file, so that memory does
 //! not grow with the length of the chain.
 
-use std::cmp::Ordering;
+use std::cmp::Reverse;
 use std::collections::binary_heap::PeekMut;
 use std::collections::{BTreeSet, BinaryHeap};
 use std::path::Path;
 
+use bytes::Bytes;
 use kontiki_types::lease::wall_ms_between;
 use kontiki_types::limits::TTL_MS_MIN;
 use kontiki_types::{Error, NamespaceId, key};
@@ -32,21 +33,11 @@ pub(super) type Source<'a> = Box<dyn Iterator<Item = Result<Entry, Error>> + 'a>
 /// entry of each key, unless that entry is a deletion. If a backup lacks a namespace, all older
 /// backups are ignored for that namespace, because the first later backup that includes the
 /// namespace has a full copy. A TTL is shortened by the time since its backup, and a row whose TTL
-/// has passed is left out.
+/// has passed goes to `expired` instead.
 ///
 /// Temporary files are created in `scratch`, or else in the system's temporary folder. Reading
 /// fails once `is_wanted` returns `false`.
 pub(crate) fn rows<'a>(
-    chain: &'a Chain,
-    namespaces: BTreeSet<NamespaceId>,
-    scratch: Option<&Path>,
-    is_wanted: &'a dyn Fn() -> bool,
-) -> Result<Box<dyn Iterator<Item = Found> + 'a>, Error> {
-    rows_noting(chain, namespaces, scratch, is_wanted, |_| {})
-}
-
-/// Like [`rows`], and passes each row that is left out to `expired`.
-pub(crate) fn rows_noting<'a>(
     chain: &'a Chain,
     namespaces: BTreeSet<NamespaceId>,
     scratch: Option<&Path>,
@@ -134,30 +125,7 @@ pub(crate) fn row_of(Entry { key, value, ttl_ms, .. }: Entry) -> Option<(Namespa
 
 /// The next entry of one source. Heads are ordered so that the greatest has the smallest key and,
 /// among equal keys, the newest source.
-struct Head {
-    entry: Entry,
-    source: usize,
-}
-
-impl Ord for Head {
-    fn cmp(&self, other: &Self) -> Ordering {
-        Ord::cmp(&other.entry.key, &self.entry.key).then(self.source.cmp(&other.source))
-    }
-}
-
-impl PartialOrd for Head {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl PartialEq for Head {
-    fn eq(&self, other: &Self) -> bool {
-        self.cmp(other).is_eq()
-    }
-}
-
-impl Eq for Head {}
+type Head = (Reverse<Bytes>, usize, Entry);
 
 /// The newest entry of each key, deletions included. The iterator ends after an error.
 pub(crate) struct Merged<'a> {
@@ -170,7 +138,12 @@ impl<'a> Merged<'a> {
     pub(super) fn of(mut sources: Vec<Source<'a>>) -> Result<Self, Error> {
         let mut heads = BinaryHeap::new();
         for (source, entries) in sources.iter_mut().enumerate() {
-            heads.extend(entries.next().transpose()?.map(|entry| Head { entry, source }));
+            heads.extend(
+                entries
+                    .next()
+                    .transpose()?
+                    .map(|entry| (Reverse(entry.key.clone()), source, entry)),
+            );
         }
         Ok(Self { sources, heads })
     }
@@ -179,15 +152,17 @@ impl<'a> Merged<'a> {
     /// the source that it came from.
     fn pop(&mut self) -> Result<Option<Entry>, Error> {
         let Some(mut head) = self.heads.peek_mut() else { return Ok(None) };
-        Ok(Some(match self.sources[head.source].next().transpose()? {
-            Some(next) => std::mem::replace(&mut head.entry, next),
-            None => PeekMut::pop(head).entry,
-        }))
+        let source = head.1;
+        let (.., entry) = match self.sources[source].next().transpose()? {
+            Some(next) => std::mem::replace(&mut *head, (Reverse(next.key.clone()), source, next)),
+            None => PeekMut::pop(head),
+        };
+        Ok(Some(entry))
     }
 
     fn step(&mut self) -> Result<Option<Entry>, Error> {
         let Some(newest) = self.pop()? else { return Ok(None) };
-        while self.heads.peek().is_some_and(|older| older.entry.key == newest.key) {
+        while self.heads.peek().is_some_and(|(.., older)| older.key == newest.key) {
             self.pop()?;
         }
         Ok(Some(newest))

@@ -52,7 +52,7 @@ const PUT_WITH_TTL: u8 = 3;
 const ROW_BYTES_MAX: usize = limits::PINNED_CHANGE_BYTES_MAX;
 
 /// A backup's entry for one key.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Entry {
     /// The key. The manifest specifies whether it is prefixed with its namespace id.
     pub key: Bytes,
@@ -263,7 +263,7 @@ impl PartReader {
                 io::ErrorKind::NotFound => {
                     bad_file(format!("{path} is missing; the backup is incomplete"))
                 }
-                _ => failed("reading", &path, &error),
+                _ => failed("reading", &path)(error),
             })?;
         Self::over(opened, path.to_string(), expected, header)
     }
@@ -339,7 +339,7 @@ impl PartReader {
     fn fill(&mut self, bytes: &mut [u8]) -> Result<(), Error> {
         self.file.read_exact(bytes).map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof => self.damaged("it is truncated"),
-            _ => failed("reading", &self.path, &error),
+            _ => failed("reading", &self.path)(error),
         })?;
         self.sum.update(bytes);
         self.bytes += bytes.len() as u64;

@@ -12,6 +12,7 @@ use kontiki_types::pinned::{NO_LEASE, Pair, Revision};
 use kontiki_types::{Error, NamespaceId, Version, key};
 
 use super::part::Entry;
+use crate::report::Copied;
 
 /// The pinned (etcd-compatible) namespaces in a backup or recovery, each with the revision at which
 /// it was read.
@@ -71,6 +72,10 @@ impl SavedRow {
             Some(ttl_ms) => batch.put_for(Duration::from_millis(ttl_ms), self.key, self.value),
             None => batch.put(self.key, self.value),
         }
+    }
+
+    pub(crate) fn size(&self) -> Copied {
+        Copied { rows: 1, bytes: (self.key.len() + self.value.len()) as u64 }
     }
 }
 

@@ -94,7 +94,7 @@ fn read(file: &Location, start: u64, bytes: u64) -> Result<Vec<u8>, Error> {
     let mut found = Vec::new();
     let read = local::open_range(&file.path, start, bytes)
         .and_then(|mut range| range.read_to_end(&mut found));
-    read.map_err(|error| failed("reading", file, &error))?;
+    read.map_err(failed("reading", file))?;
     Ok(found)
 }
 
@@ -128,7 +128,7 @@ pub(super) fn load(file: &Location, length: u64) -> Result<(Manifest, u32), Erro
     let mut checksum = IoWrapper(Sha256::new());
     let hashed = local::open_range(&file.path, 0, checksum_at)
         .and_then(|mut range| io::copy(&mut range, &mut checksum));
-    hashed.map_err(|error| failed("reading", file, &error))?;
+    hashed.map_err(failed("reading", file))?;
     if checksum.0.finalize().to_vec() != read(file, checksum_at, CHECKSUM_BYTES)? {
         return Err(damaged("its checksum does not match"));
     }
@@ -160,7 +160,7 @@ pub(super) fn open_part(
 ) -> Result<PartReader, Error> {
     let range = local::open_range(&file.path, MAGIC.len() as u64, expected.bytes);
     PartReader::over(
-        (range.map_err(|error| failed("reading", file, &error))?, expected.bytes),
+        (range.map_err(failed("reading", file))?, expected.bytes),
         file.to_string(),
         expected,
         header,

@@ -6,7 +6,7 @@ use std::path::Path;
 use kontiki_types::{ClusterId, Error, Version};
 
 use super::part::{Entry, Header, PartReader, PartWriter};
-use crate::store::local::{self, Spill};
+use crate::store::local;
 
 /// The header of every temporary file. It allows entries of any version except 0.
 const HEADER: Header =
@@ -21,8 +21,8 @@ pub(crate) struct Spool {
 impl Spool {
     /// Creates the file in `scratch`, or else in the system's temporary folder.
     pub(crate) fn create(scratch: Option<&Path>) -> Result<Self, Error> {
-        let Spill { sink, reader } = local::spill(scratch)?;
-        Ok(Self { writer: PartWriter::over(sink, &HEADER)?, reader })
+        let (sink, reader) = local::spill(scratch)?;
+        Ok(Self { writer: PartWriter::over(Box::new(sink), &HEADER)?, reader: Box::new(reader) })
     }
 
     /// Appends an entry. Version 0, which the entries of pinned (etcd-compatible) namespaces may

@@ -133,7 +133,7 @@ impl From<Users> for SavedRules {
         let grant = |grant: Grant| SavedGrant {
             right: grant.right(),
             namespace: grant.namespace().map(|id| id.0),
-            prefix: grant.prefix().map(|prefix| prefix.to_vec()).unwrap_or_default(),
+            prefix: grant.prefix().map_or_default(|prefix| prefix.to_vec()),
         };
         let user = |User { keys, grants }| SavedUser {
             keys: keys.into_iter().map(key).collect(),

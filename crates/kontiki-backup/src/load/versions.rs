@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kontiki_client::Client;
 use kontiki_types::namespace::Selection;
 use kontiki_types::pinned::{Call, Freshness, Query, Revision};
-use kontiki_types::{Error, Version, key};
+use kontiki_types::{Error, Version};
 
 /// A restored pinned (etcd-compatible) namespace starts at a revision equal to the Unix time in ms
 /// multiplied by this factor. No namespace gains that many revisions per millisecond, and the
@@ -48,14 +48,10 @@ pub(crate) async fn revision(client: &Client) -> Result<Revision, Error> {
 /// Ensures that every later write in the client's namespace gets a version above `floor`. The
 /// namespace must not be pinned (etcd-compatible).
 pub(crate) async fn raise_clocks(client: &Client, floor: Version) -> Result<(), Error> {
-    let id = client.namespace_id();
     let mut next = Some(Bytes::new());
     while let Some(at) = next {
         client.rpc().advance_clock(at.clone(), floor).await?;
-        let end = client.map().lookup(&key::internal(id, &at)).map(|home| home.range.end.clone());
-        next = end
-            .filter(|end| !end.is_empty() && key::namespace_of(end) == id)
-            .map(|end| end.slice(key::NAMESPACE_PREFIX_BYTES..));
+        next = super::partition_end(client, &at);
     }
     Ok(())
 }

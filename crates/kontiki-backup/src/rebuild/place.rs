@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 
 use kontiki_types::Error;
 
-use crate::error::{bad_file, io_error};
+use crate::error::{bad_file, io_error, on_path};
 use crate::report::Reporter;
 use crate::store::local::{self, FolderLock, LOST_AND_FOUND, create_dir, sync_folder};
 
@@ -91,20 +91,19 @@ impl TargetDir {
     pub(super) fn complete(self, reporter: &Reporter) -> Result<(), Error> {
         let mark = self.node().join(RESTORED);
         let marked = std::fs::File::create(&mark).and_then(|file| file.sync_all());
-        marked.map_err(|error| io_error(format!("writing {}", mark.display()), &error))?;
+        marked.map_err(on_path("writing", &mark))?;
         move_up(&self.data, reporter)
     }
 
     /// Abandons the rebuild, leaving the directory empty.
     pub fn give_up(self) -> Result<(), Error> {
-        let path = self.data.join(UNFINISHED);
-        std::fs::remove_dir_all(&path)
-            .map_err(|error| io_error(format!("removing {}", path.display()), &error))
+        let path = self.scratch();
+        local::remove_all(&path).map_err(on_path("removing", &path))
     }
 }
 
 fn names(dir: &Path) -> Result<Vec<String>, Error> {
-    local::names(dir).map_err(|error| io_error(format!("listing {}", dir.display()), &error))
+    local::names(dir).map_err(on_path("listing", dir))
 }
 
 fn not_empty(data: &Path, held: impl std::fmt::Display) -> Error {
@@ -147,15 +146,10 @@ fn clear(data: &Path) -> Result<(), Error> {
     found.sort_by_key(|name| name == UNFINISHED);
     for name in found {
         let path = data.join(name);
-        let removed = if path.is_dir() {
-            std::fs::remove_dir_all(&path)
-        } else {
-            std::fs::remove_file(&path)
-        };
-        removed.map_err(|error| io_error(format!("removing {}", path.display()), &error))?;
+        local::remove_all(&path).map_err(on_path("removing", &path))?;
     }
     let made = create_dir(&mark);
-    made.map_err(|error| io_error(format!("making {}", data.display()), &error))
+    made.map_err(on_path("making", data))
 }
 
 /// Moves the node's files up into the data directory, `IDENTITY` last.

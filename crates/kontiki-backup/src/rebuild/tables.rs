@@ -3,13 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kontiki::admin::offline::Loader;
 use kontiki::env::Env;
 use kontiki_types::{Error, NamespaceId, key};
+use tokio_util::sync::CancellationToken;
 
 use super::place::TargetDir;
 use crate::blocking::blocking;
@@ -33,7 +32,7 @@ pub struct Intake {
     scratch: PathBuf,
     copied: Copied,
     reporter: Reporter,
-    abandoned: Arc<AtomicBool>,
+    abandoned: CancellationToken,
 }
 
 impl Intake {
@@ -46,7 +45,7 @@ impl Intake {
         let mut report_at = self.copied.bytes;
         for found in rows {
             let (old, row) = found?;
-            if self.abandoned.load(Ordering::Relaxed) {
+            if self.abandoned.is_cancelled() {
                 return Err(cancelled());
             }
             let Some(&new) = self.ids.get(&old) else {
@@ -54,7 +53,7 @@ impl Intake {
                 continue;
             };
             self.loader.put(new, &row.key, &row.value, row.ttl_ms.map(Duration::from_millis))?;
-            self.copied += Copied { rows: 1, bytes: (row.key.len() + row.value.len()) as u64 };
+            self.copied += row.size();
             if self.copied.bytes >= report_at {
                 self.reporter.progress(self.copied);
                 report_at = self.copied.bytes + REPORT_EVERY_BYTES;
@@ -65,8 +64,8 @@ impl Intake {
 
     /// Returns a function that tells whether rows are still wanted.
     pub(crate) fn is_wanted(&self) -> impl Fn() -> bool + use<> {
-        let abandoned = Arc::clone(&self.abandoned);
-        move || !abandoned.load(Ordering::Relaxed)
+        let abandoned = self.abandoned.clone();
+        move || !abandoned.is_cancelled()
     }
 
     fn set_aside(&mut self, old: NamespaceId, row: SavedRow) -> Result<(), Error> {
@@ -89,10 +88,8 @@ pub(super) async fn write(
 ) -> Result<(Copied, Option<Spool>), Error> {
     let node = place.node();
     let scratch = place.scratch();
-    let abandoned = Arc::new(AtomicBool::new(false));
-    let _abandon_on_drop = scopeguard::guard(Arc::clone(&abandoned), |abandoned| {
-        abandoned.store(true, Ordering::Relaxed)
-    });
+    let abandoned = CancellationToken::new();
+    let _abandon_on_drop = abandoned.clone().drop_guard();
     let writing = blocking(move || {
         let loader = Loader::open(&Env::production(), &node)?;
         let mut intake = Intake {
@@ -105,7 +102,7 @@ pub(super) async fn write(
             abandoned,
         };
         read(&mut intake)?;
-        if intake.abandoned.load(Ordering::Relaxed) {
+        if intake.abandoned.is_cancelled() {
             return Err(cancelled());
         }
         intake.loader.finish()?;

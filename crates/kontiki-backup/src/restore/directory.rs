@@ -152,7 +152,7 @@ impl DirectoryRestore {
             let scratch = Some(scratch.as_path());
             let mut expired = 0;
             let count = |_: &_| expired += 1;
-            intake.send(merge::rows_noting(&chain, namespaces, scratch, &is_wanted, count)?)?;
+            intake.send(merge::rows(&chain, namespaces, scratch, &is_wanted, count)?)?;
             reporter.note_expired(expired);
             Ok(())
         });

@@ -267,7 +267,7 @@ impl Plan {
             let is_wanted = || feed.is_open();
             let mut expired = 0;
             let count = |row: &SavedRow| expired += u64::from(scope.contains(&row.key));
-            let rows = merge::rows_noting(&chain, [source].into(), None, &is_wanted, count)?;
+            let rows = merge::rows(&chain, [source].into(), None, &is_wanted, count)?;
             let is_witness =
                 |key: &[u8]| TableKey::parse(key).is_some_and(|key| key.part == TablePart::Witness);
             let is_restored = |row: &SavedRow| scope.contains(&row.key) && !is_witness(&row.key);
@@ -381,7 +381,7 @@ impl Plan {
             while let Some((_, row)) =
                 next.take_if(|(_, row)| start.as_ref().is_none_or(|page_end| row.key < page_end))
             {
-                copied += Copied { rows: 1, bytes: (row.key.len() + row.value.len()) as u64 };
+                copied += row.size();
                 let is_equal = row.ttl_ms.is_none()
                     && live.get(&row.key).is_some_and(|value| value.as_ref() == Some(&row.value));
                 live.remove(&row.key);

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use jiff::fmt::friendly::{Designator, SpanPrinter};
 use kontiki_types::problem::{Problem, Severity, code};
 
 use crate::format::chain::LINKS_MAX;
+use crate::report::show_duration;
 
 const HOUR: Duration = Duration::from_hours(1);
 pub(super) const DAY: Duration = Duration::from_hours(24);
@@ -151,14 +151,7 @@ impl Policy {
 
 /// Formats a time so that a setting accepts it, such as `45d1h30m`.
 fn as_setting(time: Duration) -> String {
-    let days = time.as_secs() / DAY.as_secs();
-    let rest = time - Duration::from_secs(days * DAY.as_secs());
-    let printer = SpanPrinter::new().designator(Designator::HumanTime);
-    let parts = [
-        (days > 0).then(|| format!("{days}d")),
-        (days == 0 || !rest.is_zero()).then(|| printer.unsigned_duration_to_string(&rest)),
-    ];
-    parts.into_iter().flatten().collect::<String>().replace(' ', "")
+    show_duration(time).replace(' ', "")
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_types::namespace::Selection;
-use kontiki_types::{ClusterId, Error, ErrorKind};
+use kontiki_types::{Error, ErrorKind};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -17,6 +17,7 @@ use super::problems::{Status, Step};
 use super::shelf::Shelf;
 use super::{Schedule, election, name, proving};
 use crate::backup::Backup;
+use crate::backup::contents::cluster_of;
 use crate::backup::lineage::Lineage;
 use crate::catalog::Catalog;
 use crate::error::{Detail, ErrorExt as _, internal};
@@ -262,15 +263,11 @@ impl Worker {
         let Schedule { client, to, .. } = &self.schedule;
         let now_ms = client.list_namespaces(Selection::All).await?.now_ms;
         let found = self.catalog.survey(to, &[]).await?;
-        let cluster = self.cluster()?;
+        let cluster = cluster_of(client)?;
         let lineage = Lineage::read(client, cluster, to, &found).await?;
         let shelf = Shelf::new(found, cluster, lineage.reached.history, now_ms);
         self.status.saw(&shelf);
         Ok((shelf, lineage))
-    }
-
-    fn cluster(&self) -> Result<ClusterId, Error> {
-        self.schedule.client.cluster().ok_or_else(|| internal("the cluster did not report its id"))
     }
 
     /// Prunes, unless a proof is running. The proof may be reading an expired chain, or may find
@@ -333,7 +330,7 @@ impl Worker {
         lineage: Lineage,
     ) -> Result<Backup, Error> {
         let Schedule { client, to, policy, .. } = &self.schedule;
-        let dir = to.join(name::new(started_ms, base.is_none(), self.cluster()?));
+        let dir = to.join(name::new(started_ms, base.is_none(), cluster_of(client)?));
         let noted = Arc::clone(&self.noted);
         let backup = Backup::new(&client.with_timeout(CALL_TIMEOUT), dir).on_note(move |note| {
             if noted.lock().insert(note.to_owned()) {

@@ -16,7 +16,7 @@ use std::time::UNIX_EPOCH;
 use kontiki_types::{Error, Fault};
 
 use super::{Item, Opened, Sink, Store};
-use crate::error::{ErrorExt as _, failed, io_error};
+use crate::error::{ErrorExt as _, failed, io_error, on_path};
 use crate::report::millis;
 
 /// The buffer size of an open file. Blocks of rows are larger, and bypass the buffer.
@@ -69,8 +69,7 @@ impl Store for Local {
 
     fn create(&self, path: &Path) -> Result<Box<dyn Sink>, Error> {
         let temporary = path.with_extension("new");
-        let file = create_private(&temporary)
-            .map_err(|error| failed("writing", temporary.display(), &error))?;
+        let file = create_private(&temporary).map_err(failed("writing", temporary.display()))?;
         Ok(Box::new(NewFile {
             file: BufWriter::with_capacity(BUFFER_BYTES, file),
             temporary,
@@ -91,7 +90,7 @@ impl Store for Local {
             Err(_) if path.exists() => false,
             Err(_) => fs::rename(&beside, path)
                 .map(|()| true)
-                .map_err(|error| failed("writing", path.display(), &error))?,
+                .map_err(failed("writing", path.display()))?,
         };
         let _ = fs::remove_file(&beside);
         path.parent().map_or(Ok(()), sync_folder)?;
@@ -105,15 +104,22 @@ impl Store for Local {
         paths
             .first()
             .and_then(|path| path.parent())
-            .map_or(Ok(()), |folder| unless_missing(sync(folder)))
+            .map_or(Ok(()), |folder| unless_missing(sync(folder)).map(drop))
     }
 }
 
-fn unless_missing(result: io::Result<()>) -> io::Result<()> {
+/// Turns the error that a file or folder does not exist into `None`.
+pub fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        result => result,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
     }
+}
+
+/// Removes a file, or a folder with its contents, if it exists.
+pub fn remove_all(path: &Path) -> io::Result<()> {
+    let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+    unless_missing(removed).map(drop)
 }
 
 /// Visits what is below `folder`, with `prefix` before each name. Symbolic links to folders are
@@ -174,14 +180,12 @@ struct NewFile {
 
 impl Sink for NewFile {
     fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
-        self.file
-            .write_all(bytes)
-            .map_err(|error| failed("writing", self.temporary.display(), &error))
+        self.file.write_all(bytes).map_err(failed("writing", self.temporary.display()))
     }
 
     fn finish(mut self: Box<Self>) -> Result<(), Error> {
         let synced = self.file.flush().and_then(|()| self.file.get_ref().sync_all());
-        synced.map_err(|error| failed("writing", self.temporary.display(), &error))?;
+        synced.map_err(failed("writing", self.temporary.display()))?;
         rename(&self.temporary, &self.path)
     }
 }
@@ -195,11 +199,11 @@ fn write_durably(path: &Path, bytes: &[u8]) -> Result<(), Error> {
         file.write_all(bytes)?;
         file.sync_all()
     });
-    written.map_err(|error| failed("writing", path.display(), &error))
+    written.map_err(failed("writing", path.display()))
 }
 
 fn rename(from: &Path, to: &Path) -> Result<(), Error> {
-    fs::rename(from, to).map_err(|error| failed("writing", to.display(), &error))?;
+    fs::rename(from, to).map_err(failed("writing", to.display()))?;
     to.parent().map_or(Ok(()), sync_folder)
 }
 
@@ -219,7 +223,7 @@ fn sync(folder: &Path) -> io::Result<()> {
 
 /// Makes the creations, renames and removals in a folder durable.
 pub(crate) fn sync_folder(folder: &Path) -> Result<(), Error> {
-    sync(folder).map_err(|error| failed("syncing", folder.display(), &error))
+    sync(folder).map_err(failed("syncing", folder.display()))
 }
 
 /// Creates a folder and any missing parents durably. A new folder gives no access to users outside
@@ -257,8 +261,7 @@ impl FolderLock {
     /// Some network file systems cannot lock a folder, and the result is then no lock at all.
     pub(crate) fn try_new(folder: &Path) -> Result<Option<Self>, Error> {
         let opened = create_dir(folder).and_then(|()| File::open(folder));
-        let opened =
-            opened.map_err(|error| io_error(format!("making {}", folder.display()), &error))?;
+        let opened = opened.map_err(on_path("making", folder))?;
         Ok(match opened.try_lock() {
             Err(TryLockError::WouldBlock) => None,
             Ok(()) | Err(TryLockError::Error(_)) => Some(Self(opened)),
@@ -287,13 +290,9 @@ pub(crate) fn open_range(path: &Path, start: u64, bytes: u64) -> io::Result<Box<
 }
 
 /// Returns the file names in a folder, or an empty list if the folder is missing.
-pub(crate) fn names(folder: &Path) -> io::Result<Vec<String>> {
-    match fs::read_dir(folder) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        entries => {
-            entries?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
-        }
-    }
+pub fn names(folder: &Path) -> io::Result<Vec<String>> {
+    let entries = unless_missing(fs::read_dir(folder))?.into_iter().flatten();
+    entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
 
 /// Removes a folder if it is empty.
@@ -303,8 +302,7 @@ pub(crate) fn remove_if_empty(folder: &Path) {
 
 /// Returns the canonical path, without symbolic links and `..`.
 pub(crate) fn resolved(path: &Path) -> Result<PathBuf, Error> {
-    fs::canonicalize(path)
-        .map_err(|error| io_error(format!("looking for {}", path.display()), &error))
+    fs::canonicalize(path).map_err(on_path("looking for", path))
 }
 
 /// If `link` is a symbolic link, returns the entries of the folder that holds its `target`.
@@ -313,19 +311,12 @@ pub(crate) fn beside_target(link: &Path, target: &Path) -> Option<Vec<PathBuf>> 
     Some(fs::read_dir(folder).ok()?.flatten().map(|entry| entry.path()).collect())
 }
 
-/// A temporary file without a name, which is first written and then read.
-pub(crate) struct Spill {
-    pub sink: Box<dyn Sink>,
-    /// Reads the file once the sink is finished.
-    pub reader: Box<dyn Read + Send>,
-}
-
 /// Creates a temporary file in `folder`, or else in the system's temporary folder.
-pub(crate) fn spill(folder: Option<&Path>) -> Result<Spill, Error> {
+pub(crate) fn spill(folder: Option<&Path>) -> Result<(Unnamed, impl Read + use<>), Error> {
     let file =
         folder.map_or_else(tempfile::tempfile, tempfile::tempfile_in).map_err(spill_failed)?;
     let reader = BufReader::with_capacity(BUFFER_BYTES, file.try_clone().map_err(spill_failed)?);
-    Ok(Spill { sink: Box::new(Unnamed(file)), reader: Box::new(reader) })
+    Ok((Unnamed(file), reader))
 }
 
 fn spill_failed(error: io::Error) -> Error {
@@ -337,7 +328,7 @@ fn spill_failed(error: io::Error) -> Error {
     }
 }
 
-struct Unnamed(File);
+pub(crate) struct Unnamed(File);
 
 impl Sink for Unnamed {
     fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {

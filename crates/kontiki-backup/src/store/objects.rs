@@ -26,7 +26,7 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Item, Opened, Sink, Store};
+use super::{Item, Opened, Sink, Store, local};
 use crate::error::{Refusal, failed};
 
 /// The number of objects that are listed within one deadline. S3 returns this many in one response.
@@ -263,10 +263,7 @@ impl Store for Objects {
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
-        match self.length(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            found => found.map(|_| true),
-        }
+        Ok(local::unless_missing(self.length(path))?.is_some())
     }
 
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
@@ -344,7 +341,7 @@ impl Store for Objects {
     fn create(&self, path: &Path) -> Result<Box<dyn Sink>, Error> {
         let shown = self.shown(path);
         let found = self.client().and_then(|client| Ok((client.clone(), key_of(path)?)));
-        let (client, key) = found.map_err(|error| failed("writing", &shown, &error))?;
+        let (client, key) = found.map_err(failed("writing", &shown))?;
         Ok(Box::new(Upload {
             client,
             key,
@@ -357,7 +354,7 @@ impl Store for Objects {
     }
 
     fn create_new(&self, path: &Path, bytes: &[u8]) -> Result<bool, Error> {
-        self.put_new(path, bytes).map_err(|error| failed("writing", self.shown(path), &error))
+        self.put_new(path, bytes).map_err(failed("writing", self.shown(path)))
     }
 
     fn remove(&self, paths: &[PathBuf]) -> io::Result<()> {
@@ -505,11 +502,11 @@ impl Upload {
 
 impl Sink for Upload {
     fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
-        self.push(bytes).map_err(|error| failed("writing", &self.shown, &error))
+        self.push(bytes).map_err(failed("writing", &self.shown))
     }
 
     fn finish(mut self: Box<Self>) -> Result<(), Error> {
-        self.complete().map_err(|error| failed("writing", &self.shown, &error))
+        self.complete().map_err(failed("writing", &self.shown))
     }
 }
 

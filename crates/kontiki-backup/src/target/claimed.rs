@@ -65,7 +65,7 @@ impl Claimed {
         let claimed = Self { dir: dir.clone(), token, may_be_complete: AtomicBool::new(false) };
         if let Some(path) = dir.local() {
             let made = local::create_dir(path).and_then(|()| local::create_dir(&path.join(PARTS)));
-            made.map_err(|error| failed("making", dir, &error))?;
+            made.map_err(failed("making", dir))?;
         }
         if create_once(&dir.join(WRITER), &claimed.token)? {
             Ok(claimed)
@@ -129,7 +129,7 @@ impl Destination for Claimed {
     }
 
     fn check(&self) -> Result<(), Error> {
-        if self.is_own()? { Ok(()) } else { Err(self.lost()) }
+        self.is_own()?.ok_or_else(|| self.lost())
     }
 
     fn commit(&self, manifest: &Manifest, base: Option<&Location>) -> Result<(), Error> {
@@ -182,7 +182,7 @@ fn parts(dir: &Location) -> Result<Vec<String>, Error> {
 fn remove_parts(dir: &Location) -> Result<(), Error> {
     let folder = dir.join(PARTS);
     let paths: Vec<_> = parts(dir)?.iter().map(|name| folder.path.join(name)).collect();
-    folder.store.remove(&paths).map_err(|error| failed("removing the files in", &folder, &error))
+    folder.store.remove(&paths).map_err(failed("removing the files in", &folder))
 }
 
 /// Removes what is left of a backup once its manifest and parts are gone.

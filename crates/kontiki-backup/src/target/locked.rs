@@ -43,7 +43,7 @@ impl Locked {
         if Manifest::is_in(&location)? {
             return Err(complete_already(&location));
         }
-        let found = names(dir).map_err(|error| failed("listing", &shown, &error))?;
+        let found = names(dir).map_err(failed("listing", &shown))?;
         let is_expected =
             |name: &str| [PARTS, LOST_AND_FOUND].contains(&name) || LEFTOVERS.contains(&name);
         if let Some(name) = found.iter().find(|name| !is_expected(name)) {
@@ -57,13 +57,13 @@ impl Locked {
     /// Removes the files of an unfinished backup.
     fn clear(&self) -> Result<(), Error> {
         let folder = self.dir.join(PARTS);
-        let parts = names(&folder).map_err(|error| failed("listing", folder.display(), &error))?;
+        let parts = names(&folder).map_err(failed("listing", folder.display()))?;
         let parts =
             parts.into_iter().filter(|name| part::is_file_name(name)).map(|name| folder.join(name));
         for path in
             parts.chain(LEFTOVERS.map(|name| self.dir.join(name))).filter(|path| path.is_file())
         {
-            fs::remove_file(&path).map_err(|error| failed("removing", path.display(), &error))?;
+            fs::remove_file(&path).map_err(failed("removing", path.display()))?;
         }
         // This fails if the folder is missing or holds other files, and both are harmless.
         let _ = fs::remove_dir(&folder);
@@ -75,7 +75,7 @@ impl Destination for Locked {
     fn begin(&self) -> Result<(), Error> {
         self.clear()?;
         let parts = self.dir.join(PARTS);
-        create_dir(&parts).map_err(|error| failed("making", parts.display(), &error))
+        create_dir(&parts).map_err(failed("making", parts.display()))
     }
 
     fn check(&self) -> Result<(), Error> {

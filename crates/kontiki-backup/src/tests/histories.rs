@@ -92,8 +92,8 @@ fn copy(from: &Path, to: &Path) {
 
 fn rows_of(dir: &Location) -> State {
     let chain = Chain::open(dir, &[]).expect("a chain");
-    let rows =
-        merge::rows(&chain, chain.newest().manifest.namespace_ids(), None, &|| true).expect("read");
+    let rows = merge::rows(&chain, chain.newest().manifest.namespace_ids(), None, &|| true, |_| {})
+        .expect("read");
     rows.map(|row| row.expect("read").1).map(|row| (row.key, row.value)).collect()
 }
 

@@ -69,7 +69,7 @@ async fn saved(dir: Location, client: &Client) -> Contents {
     let id = client.namespace_id();
     let reading = blocking(move || {
         let chain = Chain::open(&dir, &[])?;
-        merge::rows(&chain, [id].into(), None, &|| true)?
+        merge::rows(&chain, [id].into(), None, &|| true, |_| {})?
             .map(|found| found.map(|(_, row)| (row.key, row.value)))
             .collect()
     });

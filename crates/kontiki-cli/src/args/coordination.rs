@@ -9,7 +9,7 @@ use kontiki::{LeaseId, Mark, limits};
 
 use super::shared::RangeArgs;
 use crate::text::bare;
-use crate::values::amounts;
+use crate::values::{amounts, millis};
 
 /// Arguments of `watch`.
 #[derive(Debug, Args)]
@@ -117,6 +117,6 @@ fn lease(typed: &str) -> Result<LeaseId, String> {
 /// Parses the TTL of a key or a lease.
 pub fn ttl(typed: &str) -> Result<Duration, String> {
     let ttl = amounts::duration(typed)?;
-    limits::check_ttl(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)).map_err(reason)?;
+    limits::check_ttl(millis(ttl)).map_err(reason)?;
     Ok(ttl)
 }

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use kontiki::admin::{NamespaceChange, key};
+use kontiki::admin::{KeyRange, NamespaceChange, key};
 use kontiki::namespace::DEFAULT_NAME;
-use kontiki::{Increment, ReadLevel, Version, WatchOptions};
+use kontiki::{Increment, ReadLevel, Version, WatchOptions, WriteBatch};
 
 use super::access::{AccessCommand, CertCommand, UserCommand};
 use super::backup::{BackupArgs, BackupCommand, VerifyArgs};
@@ -88,10 +88,10 @@ pub enum Task {
     },
     Delete(Guarded),
     DeleteRange {
-        span: KeySpan,
+        span: KeyRange,
         force: bool,
     },
-    Scan(KeySpan, ScanArgs),
+    Scan(KeyRange, ScanArgs),
     /// Watch keys, and print each write to them.
     Watch {
         options: WatchOptions,
@@ -137,7 +137,9 @@ pub enum Task {
 pub struct Guarded {
     pub key: Bytes,
     /// The conditions that the key must meet for the write to be applied.
-    pub conditions: Vec<Condition>,
+    pub conditions: WriteBatch,
+    /// The option that has given each of the conditions.
+    pub options: Vec<&'static str>,
     /// Whether to write even to part of an indexed table.
     pub force: bool,
 }
@@ -166,7 +168,7 @@ pub struct Import {
 #[derive(Debug)]
 pub struct Export {
     pub target: Target,
-    pub span: KeySpan,
+    pub span: KeyRange,
     pub level: ReadLevel,
 }
 
@@ -214,38 +216,6 @@ pub enum Target {
     New(PathBuf),
     /// A file to append to.
     Append(PathBuf),
-}
-
-/// A half-open range of user keys. An empty bound means unbounded.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct KeySpan {
-    /// The inclusive start.
-    pub start: Bytes,
-    /// The exclusive end.
-    pub end: Bytes,
-}
-
-/// A condition on the key of the write.
-#[derive(Debug, PartialEq, Eq)]
-pub enum Condition {
-    Absent,
-    Exists,
-    /// The key was last written at this version.
-    Version(Version),
-    /// The key has exactly this value.
-    Value(Bytes),
-}
-
-impl Condition {
-    /// Returns the command-line option that specifies this condition.
-    pub fn option(&self) -> &'static str {
-        match self {
-            Self::Absent => "--if-absent",
-            Self::Exists => "--if-exists",
-            Self::Version(_) => "--if-version",
-            Self::Value(_) => "--if-value",
-        }
-    }
 }
 
 impl HighArgs {
@@ -346,10 +316,8 @@ fn task(command: Command, namespace: Option<&str>, encoding: Encoding) -> Result
         }
         Command::Put(args) => put(args, encoding)?,
         Command::Add(args) => {
-            let key = key_of(&args.key, encoding)?;
             let increment = args.increment()?;
-            let conditions = conditions(args.conditions, encoding)?;
-            Task::Add(Guarded { key, conditions, force: args.force }, increment)
+            Task::Add(guarded(&args.key, args.conditions, args.force, encoding)?, increment)
         }
         Command::Ttl { key } => Task::Ttl(key_of(&key, encoding)?),
         Command::Touch { key, ttl, force } => {
@@ -476,25 +444,21 @@ fn put(args: PutArgs, encoding: Encoding) -> Result<Task, Failure> {
     let value = Source::of(args.value, args.value_file, encoding)?;
     let expiry =
         if args.keep_ttl { Expiry::Kept } else { args.ttl.map_or(Expiry::Never, Expiry::After) };
-    let key = key_of(&args.key, encoding)?;
-    let conditions = conditions(args.conditions, encoding)?;
-    Ok(Task::Put { to: Guarded { key, conditions, force: args.force }, value, expiry })
+    Ok(Task::Put { to: guarded(&args.key, args.conditions, args.force, encoding)?, value, expiry })
 }
 
 fn delete(args: DeleteArgs, encoding: Encoding) -> Result<Task, Failure> {
-    let conditions = conditions(args.conditions, encoding)?;
-    if let Some(typed) = args.key {
-        let key = key_of(&typed, encoding)?;
-        return Ok(Task::Delete(Guarded { key, conditions, force: args.force }));
+    if let Some(key) = args.key {
+        return guarded(&key, args.conditions, args.force, encoding).map(Task::Delete);
     }
-    if !conditions.is_empty() {
+    if args.conditions != ConditionArgs::default() {
         return Err(Failure::usage(
             "conditions apply to one key; they cannot be combined with --prefix, --range, --from \
              or --all",
         ));
     }
     if args.all {
-        return Ok(Task::DeleteRange { span: KeySpan::default(), force: args.force });
+        return Ok(Task::DeleteRange { span: KeyRange::all(), force: args.force });
     }
     let range = match args.range.as_deref() {
         Some([start, end]) => {
@@ -521,30 +485,15 @@ fn delete(args: DeleteArgs, encoding: Encoding) -> Result<Task, Failure> {
     Ok(Task::DeleteRange { span, force: args.force })
 }
 
-fn conditions(args: ConditionArgs, encoding: Encoding) -> Result<Vec<Condition>, Failure> {
-    let mut conditions = Vec::new();
-    if args.if_absent {
-        conditions.push(Condition::Absent);
-    }
-    if args.if_exists {
-        conditions.push(Condition::Exists);
-    }
-    conditions.extend(args.if_version.map(|version| Condition::Version(Version(version))));
-    if let Some(typed) = args.if_value {
-        conditions.push(Condition::Value(encoding.decode("value of --if-value", &typed)?));
-    }
-    Ok(conditions)
-}
-
-fn span(args: &RangeArgs, encoding: Encoding) -> Result<KeySpan, Failure> {
+fn span(args: &RangeArgs, encoding: Encoding) -> Result<KeyRange, Failure> {
     if let Some(typed) = &args.prefix {
         let prefix = encoding.decode_key("prefix", typed)?;
-        return Ok(KeySpan { end: key::prefix_end(&prefix), start: prefix });
+        return Ok(KeyRange { end: key::prefix_end(&prefix), start: prefix });
     }
     let end_of = |what: &str, typed: &Option<String>| {
         typed.as_deref().map_or(Ok(Bytes::new()), |typed| encoding.decode_key(what, typed))
     };
-    let span = KeySpan { start: end_of("start", &args.start)?, end: end_of("end", &args.end)? };
+    let span = KeyRange { start: end_of("start", &args.start)?, end: end_of("end", &args.end)? };
     if !span.end.is_empty() && span.start > span.end {
         let start = encoding.show_key(&span.start);
         let end = encoding.show_key(&span.end);
@@ -582,14 +531,11 @@ fn import(args: ImportArgs, namespace: Option<&str>) -> Task {
         if file.exists() && !file.is_file() {
             return None;
         }
-        let mut name = file.as_os_str().to_owned();
         // An import into one namespace must not resume from the checkpoint of an import into
         // another.
-        if let Some(namespace) = namespace.filter(|name| *name != DEFAULT_NAME) {
-            name.push(format!(".{namespace}"));
-        }
-        name.push(".kontiki-import");
-        Some(PathBuf::from(name))
+        let own = namespace.filter(|name| *name != DEFAULT_NAME);
+        let name = own.map_or_else(|| file.clone(), |own| file.with_added_extension(own));
+        Some(name.with_added_extension("kontiki-import"))
     };
     let state = args.state.or_else(beside);
     Task::Import(Import {
@@ -631,6 +577,28 @@ fn export(args: ExportArgs, encoding: Encoding) -> Result<Task, Failure> {
         Some(file) => Target::New(file),
     };
     Ok(Task::Export(Export { target, span, level: args.level.level }))
+}
+
+fn guarded(
+    key: &str,
+    args: ConditionArgs,
+    force: bool,
+    encoding: Encoding,
+) -> Result<Guarded, Failure> {
+    let key = key_of(key, encoding)?;
+    let value =
+        args.if_value.map(|typed| encoding.decode("value of --if-value", &typed)).transpose()?;
+    let given = [
+        args.if_absent.then(|| ("--if-absent", WriteBatch::new().if_absent(&key))),
+        args.if_exists.then(|| ("--if-exists", WriteBatch::new().if_exists(&key))),
+        args.if_version
+            .map(|version| ("--if-version", WriteBatch::new().if_version(&key, Version(version)))),
+        value.map(|value| ("--if-value", WriteBatch::new().if_value(&key, value))),
+    ];
+
+    let (options, each): (_, Vec<_>) = given.into_iter().flatten().unzip();
+    let conditions = each.into_iter().fold(WriteBatch::new(), WriteBatch::and);
+    Ok(Guarded { key, conditions, options, force })
 }
 
 #[cfg(test)]

@@ -31,6 +31,9 @@ use crate::values::{self, NodeName, OneOf, amounts};
 /// The help heading for options that every command except `server` takes. They are still declared
 /// global, so that they can precede the command name.
 const CLIENT_OPTIONS: &str = "Global options, of every command but server";
+/// The options of `restore` that apply only to a new cluster.
+const OF_NEW_CLUSTER: [&str; 6] =
+    ["data", "partitions", "boundaries", "replicas", "cluster_name", "level_max"];
 
 const AFTER_HELP: &str = "\
 Exit codes:
@@ -547,7 +550,7 @@ pub struct RestoreArgs {
         long,
         value_name = "NAME",
         value_parser = namespace::name,
-        conflicts_with_all = ["data", "partitions", "boundaries", "replicas", "cluster_name", "level_max"]
+        conflicts_with_all = OF_NEW_CLUSTER
     )]
     pub into: Option<String>,
     /// Instead, bring back the keys with this prefix in the running cluster. Until the command has
@@ -555,7 +558,7 @@ pub struct RestoreArgs {
     #[arg(
         long,
         value_name = "PREFIX",
-        conflicts_with_all = ["data", "partitions", "boundaries", "replicas", "cluster_name", "level_max"]
+        conflicts_with_all = OF_NEW_CLUSTER
     )]
     pub prefix: Option<String>,
     /// Like --prefix, for one table with its indexes, but not a queue of the same name
@@ -563,7 +566,7 @@ pub struct RestoreArgs {
         long,
         value_name = "NAME",
         value_parser = super::recipes::table_name,
-        conflicts_with_all = ["data", "partitions", "boundaries", "replicas", "cluster_name", "level_max"]
+        conflicts_with_all = OF_NEW_CLUSTER
     )]
     pub table: Option<String>,
     /// With --into: if the namespace exists, replace it in one step. Its quotas and grants stay,

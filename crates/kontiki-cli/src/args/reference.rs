@@ -174,11 +174,7 @@ fn every_setting_has_a_variable_and_both_spellings_in_the_file() {
         assert_eq!(variable, Some(format!("KONTIKI_{}", name.to_uppercase())));
         for spelling in [flag, name.as_str()] {
             std::fs::write(&path, format!("{spelling} = \"\"")).expect("written");
-            let args = ServerArgs {
-                config: Some(path.clone().into()),
-                data: Some("d".into()),
-                ..ServerArgs::default()
-            };
+            let args = ServerArgs::default().with("config", &path).with("data", "d");
             assert_eq!(ServerSettings::load(args, Encoding::Text).err(), None, "{spelling}");
         }
     }

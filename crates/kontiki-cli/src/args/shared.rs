@@ -19,7 +19,7 @@ pub struct RangeArgs {
 }
 
 /// Conditions of a write. All must hold, or nothing is written and the exit code is 1.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, PartialEq, Eq, Args)]
 #[command(
     next_help_heading = "Conditions (if one does not hold, nothing is written and the exit code is \
                          1)"

@@ -19,9 +19,8 @@ impl LowArgs {
     /// does not act as a client. The same option is tolerated in the environment, where it may be
     /// meant for other commands.
     pub fn parse_typed(
-        typed: impl IntoIterator<Item = impl Into<OsString>>,
+        typed: impl IntoIterator<Item = impl Into<OsString> + Clone>,
     ) -> Result<Self, clap::Error> {
-        let typed: Vec<OsString> = typed.into_iter().map(Into::into).collect();
         let command = adjusted(Self::command());
         let matches = command
             .clone()
@@ -29,11 +28,9 @@ impl LowArgs {
             .map_err(|error| explained(error, &command))?;
 
         let server = matches.subcommand_matches("server");
-        let is_typed = |name: &&str| {
-            server.is_some_and(|server| server.value_source(name) == Some(ValueSource::CommandLine))
-        };
+        let is_given = |name: &&str| server.is_some_and(|server| is_typed(server, name));
         if let Some(option) =
-            ["endpoints", "namespace", "timeout", "token_file"].into_iter().find(is_typed)
+            ["endpoints", "namespace", "timeout", "token_file"].into_iter().find(is_given)
         {
             let option = option.replace('_', "-");
             let message = format!(
@@ -44,7 +41,7 @@ impl LowArgs {
         }
 
         let mut low = Self::from_arg_matches(&matches)?;
-        let was_typed = |name| matches.value_source(name) == Some(ValueSource::CommandLine);
+        let was_typed = |name| is_typed(&matches, name);
         low.credentials.ignores_token =
             (was_typed("secret_file") || was_typed("tls_cert")) && !was_typed("token_file");
         low.credentials.needs_tls = matches
@@ -60,20 +57,17 @@ impl LowArgs {
         if let (Task::Local(args), Some(local)) =
             (&mut low.command, matches.subcommand_matches("local"))
         {
-            let is_typed = |name| local.value_source(name) == Some(ValueSource::CommandLine);
             let names =
                 ["nodes", "partitions", "base_port", "program", "etcd", "forget_options", "write"];
-            args.has_early_options = names.into_iter().any(is_typed);
+            args.has_early_options = names.into_iter().any(|name| is_typed(local, name));
         }
 
         if let (Task::Server(args), Some(server)) = (&mut low.command, server) {
-            let own =
-                command.find_subcommand("server").into_iter().flat_map(Command::get_arguments);
-            let names = own.map(|arg| arg.get_id().as_str());
-            let from_variables =
-                names.filter(|name| server.value_source(name) == Some(ValueSource::EnvVariable));
             args.credentials = low.credentials.clone();
-            args.from_environment = from_variables.map(str::to_owned).collect();
+            args.fill(
+                command.find_subcommand("server").expect("invariant: it has matched"),
+                server,
+            );
         }
         Ok(low)
     }
@@ -92,9 +86,7 @@ fn typed_part(command: &Command, matches: &ArgMatches) -> Typed {
         }
     });
 
-    let given = command.get_arguments().filter(|arg| {
-        matches.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine)
-    });
+    let given = command.get_arguments().filter(|arg| is_typed(matches, arg.get_id().as_str()));
     for arg in given {
         let name = arg.get_id().to_string();
         let values: Vec<_> =
@@ -206,3 +198,7 @@ pub fn wants_json(typed: &[OsString], variable: Option<&OsStr>) -> bool {
 #[cfg(test)]
 #[path = "tests.rs"]
 mod tests;
+
+fn is_typed(matches: &ArgMatches, name: &str) -> bool {
+    matches.value_source(name) == Some(ValueSource::CommandLine)
+}

@@ -1,8 +1,6 @@
 //! The `access` command. It shows whether a cluster requires authentication (a "closed" cluster),
 //! turns authentication on and off, and lists denied calls and the audit log.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use futures::TryStreamExt as _;
 use kontiki::access::{
     AccessChange, AccessStatus, AuditRow, EXPIRY_WARNING_MS, Mode, Refusals, Right, relative_time,
@@ -13,13 +11,9 @@ use serde_json::{Value, json};
 
 use super::user::apply;
 use crate::args::access::AccessCommand;
-use crate::log::say;
+use crate::log::note;
 use crate::output::{self, Output, Stop};
-
-/// The wall clock, in ms since the Unix epoch.
-pub fn now_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
-}
+use crate::values::{time_of, timestamp, wall_ms};
 
 pub async fn run(client: &Client, output: Output, command: AccessCommand) -> Result<(), Stop> {
     let (mode, force, done) = match command {
@@ -75,19 +69,19 @@ pub fn unless_denied<N, T>(answers: ByNode<N, T>) -> Result<ByNode<N, T>, Error>
 /// Warns about problems of one node that need an operator's attention. `due_ms` is when the node
 /// wants a new certificate, if its release reports that.
 fn warn(node: NodeId, status: &AccessStatus, due_ms: Option<u64>) {
-    let now_ms = now_ms();
+    let now_ms = wall_ms();
     if let Some(end) = status
         .certificate_expires_ms
         .filter(|end| now_ms >= due_ms.unwrap_or(end.saturating_sub(EXPIRY_WARNING_MS)))
     {
         let verb = if end > now_ms { "expires" } else { "expired" };
-        say(&format!(
-            "kontiki: the certificate of {node} {verb} {}; replace it",
+        note(&format!(
+            "the certificate of {node} {verb} {}; replace it",
             relative_time(end, now_ms)
         ));
     }
     if let Some(why) = &status.distrusted {
-        say(&format!("kontiki: {node} is not recognized as a node by its peers; {why}"));
+        note(&format!("{node} is not recognized as a node by its peers; {why}"));
     }
 }
 
@@ -103,7 +97,7 @@ pub fn status_json(status: &AccessStatus) -> Value {
 
 async fn status(client: &Client, output: Output) -> Result<(), Stop> {
     let health = Health::survey(client, false).await?;
-    let now_ms = now_ms();
+    let now_ms = wall_ms();
     let mut rows = Vec::new();
     let mut nodes = Vec::new();
 
@@ -170,11 +164,11 @@ async fn refusals(client: &Client, output: Output) -> Result<(), Stop> {
     for (node, report) in unless_denied(client.refusals().await?)? {
         match report {
             Ok(Refusals { calls, .. }) => all.extend(calls.into_iter().map(|call| (node, call))),
-            Err(error) => say(&format!("kontiki: the refusals of {node} are missing: {error}")),
+            Err(error) => note(&format!("the refusals of {node} are missing: {error}")),
         }
     }
 
-    let now_ms = now_ms();
+    let now_ms = wall_ms();
     let rows = all.iter().cloned().map(|(node, call)| {
         let last = relative_time(call.last_ms.min(now_ms), now_ms);
         vec![
@@ -209,7 +203,7 @@ async fn refusals(client: &Client, output: Output) -> Result<(), Stop> {
 async fn audit(client: &Client, output: Output, after: u64, follow: bool) -> Result<(), Stop> {
     let mut rows = client.audit(after, follow);
     while let Some(AuditRow { number, at_ms, user, change }) = rows.try_next().await? {
-        let time = crate::values::timestamp(crate::values::time_of(at_ms));
+        let time = timestamp(time_of(at_ms));
         output.print(
             format!("{number:<5} {time:.0}  {user:<12} {change}"),
             json!({ "number": number, "at_ms": at_ms, "user": user, "change": change }),

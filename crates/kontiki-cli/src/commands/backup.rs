@@ -10,15 +10,10 @@ use serde_json::{Value, json};
 
 use super::import::bar;
 use crate::args::BackupTo;
-use crate::log::say;
+use crate::log::note;
 use crate::output::{self, Output, Stop};
 use crate::signals::Signals;
-use crate::values::{show_bytes, show_rows, time_of, timestamp};
-
-/// Prints a note from `kontiki-backup`.
-pub fn note(text: &str) {
-    say(&format!("kontiki: {text}"));
-}
+use crate::values::{show_bytes, show_rows, show_time, timestamp};
 
 /// Returns a callback that shows progress in a bar.
 pub fn shown_in(bar: &ProgressBar) -> impl Fn(Copied) + Send + Sync + use<> {
@@ -87,7 +82,7 @@ fn verified(
         ]
     });
     let header = ["BACKUP", "KIND", "VERSION", "ROWS", "REMOVED", "BYTES"];
-    let newest = chain.last().map(|backup| backup.location.to_string()).unwrap_or_default();
+    let newest = chain.last().map_or_default(|backup| backup.location.to_string());
     output.print(output::table(&header, rows) + &format!("\n{newest} is whole{verdict}"), object)
 }
 
@@ -150,7 +145,7 @@ pub fn status(health: &Health) -> Option<(String, Value)> {
     let [good, proven] =
         times.map(|ms| ms.map_or("none".to_owned(), |ms| relative_time(ms, newest.wall_ms)));
     let line = format!("last good backup: {good}; last proven backup: {proven}");
-    let [good, proven] = times.map(|ms| Some(format!("{:.3}", timestamp(time_of(ms?)))));
+    let [good, proven] = times.map(|ms| ms.map(show_time));
     Some((
         line,
         json!({

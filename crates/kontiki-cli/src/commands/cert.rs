@@ -11,12 +11,12 @@ use kontiki::admin::Issued;
 use kontiki::{Client, Secret};
 use serde_json::json;
 
-use super::access::now_ms;
 use super::user::unconfirmed;
 use crate::args::access::CertArgs;
 use crate::failure::Failure;
-use crate::log::say;
+use crate::log::note;
 use crate::output::{Output, Stop};
+use crate::values::{millis, wall_ms};
 
 /// The default validity of a node's certificate.
 const NODE_VALID: Duration = Duration::from_hours(365 * 24);
@@ -51,11 +51,9 @@ pub fn node(
         .chain(hosts)
         .map(|host| host.trim().trim_matches(['[', ']']).to_owned());
     let hosts: Vec<_> = hosts.filter(|host| !host.is_empty()).collect();
-    let until_ms = now_ms().saturating_add(
-        args.valid.unwrap_or(NODE_VALID).as_millis().try_into().unwrap_or(u64::MAX),
-    );
+    let until_ms = wall_ms().saturating_add(millis(args.valid.unwrap_or(NODE_VALID)));
     let files = Files::claim(args)?;
-    files.write(output, &secret.issue_node(&args.name, &hosts, now_ms(), until_ms)?, Some(&secret))
+    files.write(output, &secret.issue_node(&args.name, &hosts, wall_ms(), until_ms)?, Some(&secret))
 }
 
 /// Creates a key pair for a user, and writes the user's certificate files.
@@ -69,8 +67,8 @@ pub async fn user(
     let (token, changed) = client.add_user(&args.name, args.valid).await?;
     unconfirmed(&changed.unconfirmed);
     if secret.is_none() {
-        say(
-            "kontiki: ca.crt is written only with the secret; use the file that the nodes have, or \
+        note(
+            "ca.crt is written only with the secret; use the file that the nodes have, or \
              `kontiki cert ca`",
         );
     }

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use indicatif::ProgressBar;
 use kontiki::admin::{CheckedSpan, Finding, PartitionId, Role};
-use kontiki::{Client, Error, ErrorKind, Level, NodeId};
+use kontiki::{Client, Error, ErrorKind, NodeId};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -148,9 +148,7 @@ impl Check<'_> {
             };
 
             if let Err(error) = compared.await {
-                if matches!(error.kind(), ErrorKind::Denied | ErrorKind::Invalid)
-                    || client.map().level < Level::OLDEST
-                {
+                if matches!(error.kind(), ErrorKind::Denied | ErrorKind::Invalid) {
                     return Err(error);
                 }
                 self.down = down_nodes(client).await;

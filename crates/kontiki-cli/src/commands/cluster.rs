@@ -6,6 +6,7 @@ use kontiki::admin::{
     BoundaryReason, Descriptor, Figures, Hot, KeyRange, NamespaceId, NodeInfo, PartitionId,
     PartitionSettings, ReplicaReport, Role, SplitLimit, key,
 };
+use kontiki::namespace::{Namespaces, Selection};
 use kontiki::{Error, ErrorKind, NodeId};
 use kontiki_client::Client;
 use kontiki_client::admin::{NodeStatus, PartitionStatus, Problem, Severity};
@@ -16,7 +17,7 @@ use super::{access, backup, doctor, findings};
 use crate::args::low::TransferLeaderArgs;
 use crate::encoding::Encoding;
 use crate::failure::Failure;
-use crate::log::say;
+use crate::log::{note, say};
 use crate::output::{self, Output, Stop, or_dash};
 use crate::values::{mark_unverified, show_bytes, show_ms};
 
@@ -111,7 +112,7 @@ pub async fn status(client: &Client, output: Output) -> Result<(), Stop> {
         json!({ "nodes": nodes, "problems": doctor::to_json(&problems), "backups": backups }),
     );
 
-    backup_line.iter().for_each(|line| backup::note(line));
+    backup_line.iter().for_each(|line| note(line));
     problems.iter().for_each(|problem| say(&doctor::line(problem)));
 
     // A closed pipe (`| head -1`) must not hide an unhealthy cluster.
@@ -241,13 +242,13 @@ impl<'a> View<'a> {
         own.max_by_key(|report| self.replicas.get(&report.node).map(|status| status.applied_index))
     }
 
-    fn cells(&self, figures: Option<&Figures>, output: Output) -> Vec<String> {
+    fn cells(&self, figures: Option<&Figures>, names: &Namespaces, output: Output) -> Vec<String> {
         let measured = |show: fn(&Figures) -> String| or_dash(figures.map(show));
         let mut cells = vec![
             self.descriptor.id.to_string(),
-            show_range(self.descriptor, output.encoding),
+            show_range(self.descriptor, names, output.encoding),
             self.leader().map_or_else(|| "none".to_owned(), |node| node.to_string()),
-            self.term().map_or_else(String::new, |term| term.to_string()),
+            self.term().map_or_default(|term| term.to_string()),
             measured(|figures| {
                 mark_unverified(show_bytes(figures.size_bytes), figures.is_size_unverified)
             }),
@@ -361,31 +362,47 @@ pub fn show_key(user: &[u8], encoding: Encoding) -> String {
     }
 }
 
-/// Formats a range of internal keys as user keys.
-pub fn show_keys(range: &KeyRange, encoding: Encoding) -> String {
+/// Formats a range of internal keys as user keys, each after the name of its namespace unless that
+/// is the default one.
+pub fn show_keys(range: &KeyRange, names: &Namespaces, encoding: Encoding) -> String {
+    let name = |id| names.get(id).map(|namespace| namespace.name.clone());
     let bound =
         |internal: &[u8], open: &str| match (other_namespace(internal), user_bound(internal)) {
             (None, []) => open.to_owned(),
             (None, user) => show_key(user, encoding),
-            (Some(id), []) => id.to_string(),
-            (Some(id), user) => format!("{id}:{}", show_key(user, encoding)),
+            // A namespace ends where the next id begins, which may not be in use.
+            (Some(id), []) => name(id)
+                .or_else(|| Some(format!("end of {}", name(NamespaceId(id.0 - 1))?)))
+                .unwrap_or_else(|| id.to_string()),
+            (Some(id), user) => format!(
+                "{}:{}",
+                name(id).unwrap_or_else(|| id.to_string()),
+                show_key(user, encoding)
+            ),
         };
     format!("{} .. {}", bound(&range.start, "-inf"), bound(&range.end, "+inf"))
 }
 
+/// Fetches the names of the namespaces. If that fails, ranges are shown with their ids.
+pub async fn namespace_names(client: &Client) -> Namespaces {
+    let listed = client.list_namespaces(Selection::All).await;
+    Namespaces::of(NamespaceId::default(), listed.map_or_default(|listed| listed.namespaces))
+}
+
 /// Formats the range of a partition as user keys.
-pub fn show_range(descriptor: &Descriptor, encoding: Encoding) -> String {
+pub fn show_range(descriptor: &Descriptor, names: &Namespaces, encoding: Encoding) -> String {
     if descriptor.id == PartitionId::SYSTEM {
         "(system)".to_owned()
     } else {
-        show_keys(&descriptor.range, encoding)
+        show_keys(&descriptor.range, names, encoding)
     }
 }
 
 /// Prints the partitions, each with its leader, size, load and replication progress.
 pub async fn partitions(client: &Client, output: Output) -> Result<(), Stop> {
     let map = client.refresh_map().await?;
-    let (statuses, reports) = tokio::join!(client.status(), client.replica_reports());
+    let (statuses, reports, names) =
+        tokio::join!(client.status(), client.replica_reports(), namespace_names(client));
     let statuses = access::unless_denied(statuses?)?;
 
     // The rest of the table is useful even without sizes and loads.
@@ -413,7 +430,7 @@ pub async fn partitions(client: &Client, output: Output) -> Result<(), Stop> {
     ];
     header.extend(views.iter().any(|(figures, _)| hot_key(*figures).is_some()).then_some("REMARK"));
 
-    let rows = views.iter().map(|(figures, view)| view.cells(*figures, output));
+    let rows = views.iter().map(|(figures, view)| view.cells(*figures, &names, output));
     let partitions: Value = views
         .iter()
         .map(|(figures, view)| view.json(*figures, view.newest(&reports), output.encoding))
@@ -523,16 +540,19 @@ mod tests {
         figures.load_us = 519_600;
         figures.hot = Some(Hot::Key(internal(b"counter")));
         assert_eq!(
-            view.cells(Some(&figures), output)[5],
+            view.cells(Some(&figures), &Namespaces::default(), output)[5],
             "-",
             "an older leader reports no stored bytes"
         );
         figures.stored_bytes = Some(5 << 20);
         assert_eq!(
-            view.cells(Some(&figures), output)[4..],
+            view.cells(Some(&figures), &Namespaces::default(), output)[4..],
             ["3.0 MiB", "5.0 MiB", "520 ms/s", "size", "n1 ?", "hot: one key \"counter\""]
         );
-        assert_eq!(view.cells(None, output)[4..], ["-", "-", "-", "size", "n1 ?"]);
+        assert_eq!(
+            view.cells(None, &Namespaces::default(), output)[4..],
+            ["-", "-", "-", "size", "n1 ?"]
+        );
         let fields = |json: Value| {
             json!(["size_bytes", "load_us", "hot", "hot_key"].map(|name| json[name].clone()))
         };
@@ -543,7 +563,7 @@ mod tests {
         assert_eq!(fields(view.json(None, None, Encoding::Text)), json!([null, null, false, null]));
 
         figures.is_size_unverified = true;
-        assert_eq!(view.cells(Some(&figures), output)[4], "~3.0 MiB");
+        assert_eq!(view.cells(Some(&figures), &Namespaces::default(), output)[4], "~3.0 MiB");
         assert_eq!(view.json(Some(&figures), None, Encoding::Text)["size_unverified"], true);
     }
 
@@ -563,5 +583,19 @@ mod tests {
         );
         settings.merge = true;
         assert!(!merge_advice(settings, 3).contains("merging is off"));
+    }
+
+    #[test]
+    fn a_range_shows_the_names_of_its_namespaces() {
+        let sales = kontiki::namespace::Namespace::new(NamespaceId(2), "sales");
+        let names = Namespaces::of(NamespaceId::default(), [sales]);
+        let at = |id, user: &str| key::internal(NamespaceId(id), user.as_bytes());
+        for (start, end, shown) in [
+            (at(1, "g"), at(2, ""), r#""g" .. sales"#),
+            (at(2, "m"), at(3, ""), r#"sales:"m" .. end of sales"#),
+            (at(4, ""), at(4, "m"), r#"ns4 .. ns4:"m""#),
+        ] {
+            assert_eq!(show_keys(&KeyRange::new(start, end), &names, Encoding::Text), shown);
+        }
     }
 }

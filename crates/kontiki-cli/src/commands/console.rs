@@ -28,7 +28,7 @@ use tokio::net::TcpListener;
 use uuid::Uuid;
 
 use crate::failure::Failure;
-use crate::log::say;
+use crate::log::note;
 use crate::output::{Output, Stop};
 use crate::signals::Signals;
 
@@ -54,7 +54,7 @@ pub async fn run(client: Client, output: Output, listen: SocketAddr) -> Result<(
     let cookie = format!("kontiki-console={}", random());
     let url = format!("http://{}{link}", listener.local_addr().map_err(failed)?);
     output.print(&url, json!({ "url": url }))?;
-    say("kontiki: open this link in a browser; it works once. Ctrl-C ends the console");
+    note("open this link in a browser; it works once. Ctrl-C ends the console");
     let gate = Gate {
         console: Console::new(client).with_keys(),
         path,

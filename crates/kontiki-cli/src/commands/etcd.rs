@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::args::etcd::EtcdImport;
 use crate::failure::Failure;
-use crate::log::say;
+use crate::log::note;
 use crate::output::{Output, Stop};
 use crate::signals::Signals;
 use crate::text;
@@ -34,7 +34,7 @@ fn pem(path: Option<&PathBuf>) -> Result<Option<String>, Failure> {
     let bytes = crate::paths::read_small(path).map_err(Failure::on_path("reading", path))?;
     let text = text::decode(&bytes)
         .map_err(|why| Failure::bad_file(format!("{} cannot be read: {why}", path.display())))?;
-    Ok(Some(text.to_string()))
+    Ok(Some(text))
 }
 
 fn source(asked: &EtcdImport) -> Result<Source, Failure> {
@@ -96,7 +96,7 @@ async fn import_users(source: &mut Source, client: &Client) -> Result<Option<Use
     match users.copy(source, client).await {
         Ok(()) => Ok(Some(users)),
         Err(error) if error.kind() == ErrorKind::Denied => {
-            say(&format!("kontiki: etcd's users and roles are not imported: {error}"));
+            note(&format!("etcd's users and roles are not imported: {error}"));
             users.check_protected(client).await.map(|()| None).map_err(advised)
         }
         Err(error) => Err(advised(error)),
@@ -184,12 +184,12 @@ pub async fn import(
     } else {
         protection_warning(&client, &asked).await
     };
-    warning.iter().for_each(|warning| say(&format!("kontiki: {warning}")));
+    warning.into_iter().for_each(note);
 
     let mut unset = Vec::new();
     if let Some(users) = &users {
         unset = users.without_password(&client).await?;
-        notes_on(users, &unset, &asked).iter().for_each(|note| say(&format!("kontiki: {note}")));
+        notes_on(users, &unset, &asked).iter().for_each(|text| note(text));
     }
 
     // SIGHUP keeps its default effect: a terminal that closes must not finish the import.
@@ -205,7 +205,7 @@ pub async fn import(
         }
         let (kind, text, waits) = line(&progress, asked.once);
         if last_report.is_none_or(|(last, at)| last != kind || at.elapsed() >= waits) {
-            say(&format!("kontiki: {text}"));
+            note(&text);
             last_report = Some((kind, Instant::now()));
         }
     };
@@ -217,7 +217,7 @@ pub async fn import(
     let interrupted = async {
         signals.next().await;
         if is_following.load(Ordering::Relaxed) && !finish.is_cancelled() {
-            say("kontiki: finishing; another Ctrl-C leaves the import unfinished");
+            note("finishing; another Ctrl-C leaves the import unfinished");
             finish.cancel();
             signals.next().await;
         }

@@ -11,17 +11,16 @@ use kontiki_backup::shared::lifetimes;
 use kontiki_client::{Client, ScanOptions};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _, BufWriter};
 
-use super::access::now_ms;
 use super::import::bar;
 use super::time_left::TimeLeft;
 use crate::args::{Export, Target};
 use crate::encoding::Encoding;
 use crate::failure::Failure;
-use crate::log::say;
+use crate::log::note;
 use crate::output::{Output, Stop};
 use crate::signals::Signals;
 use crate::text::{for_shell, inert};
-use crate::values::show_rows;
+use crate::values::{show_rows, wall_ms};
 
 /// The permissions of a new file: only its owner may read it.
 const FILE_MODE: u32 = 0o600;
@@ -60,7 +59,7 @@ impl Sink {
                     path.display()
                 )))
             }
-            Err(error) => Err(Failure::file(format!("opening {}", path.display()), &error)),
+            Err(error) => Err(Failure::on_path("opening", path)(error)),
         }
     }
 
@@ -190,7 +189,7 @@ pub async fn run(client: &Client, output: Output, export: Export) -> Result<(), 
         let lifetimes =
             lifetimes(client, page.rows.iter().map(|row| row.key.clone()).collect(), page.version)
                 .await?;
-        let read_ms = now_ms().saturating_sub(page.age_ms);
+        let read_ms = wall_ms().saturating_sub(page.age_ms);
         Ok((page, lifetimes, read_ms))
     }));
 
@@ -253,7 +252,7 @@ pub async fn run(client: &Client, output: Output, export: Export) -> Result<(), 
     }
 
     // If the rows go to standard output, the summary goes to standard error.
-    let at = version.map_or_else(String::new, |version| format!(" at version {version}"));
+    let at = version.map_or_default(|version| format!(" at version {version}"));
     let without = if leased > 0 {
         format!(", without {} under leases", show_rows(leased))
     } else {
@@ -261,7 +260,7 @@ pub async fn run(client: &Client, output: Output, export: Export) -> Result<(), 
     };
     let summary = format!("exported {}{at}{without}", show_rows(sink.rows));
     if sink.stdout {
-        say(&format!("kontiki: {summary}"));
+        note(&summary);
         return Ok(());
     }
 

@@ -39,7 +39,7 @@ use crate::args::low::Foreign;
 use crate::checkpoint::Checkpoint;
 use crate::encoding::Encoding;
 use crate::failure::{Exit, Failure};
-use crate::log::say;
+use crate::log::note;
 use crate::output::{Output, Stop};
 use crate::signals::Signals;
 use crate::values::show_rows;
@@ -96,11 +96,10 @@ impl Progress {
         let Some(path) = &self.state else { return false };
         let Err(failure) = self.acknowledged.save(path) else { return true };
         if !std::mem::replace(&mut self.complained, true) {
-            let note = format!(
-                "kontiki: {failure}; the import continues, but cannot be resumed after an \
-                 interruption"
+            let text = format!(
+                "{failure}; the import continues, but cannot be resumed after an interruption"
             );
-            self.bar.suspend(|| say(&note));
+            self.bar.suspend(|| note(&text));
         }
         false
     }
@@ -146,8 +145,8 @@ pub async fn open(import: Import, encoding: Encoding) -> Result<Opened, Failure>
     let mut sample = Vec::new();
     if let Some(checkpoint) = &earlier {
         sample = lines.skip_to(checkpoint).await?;
-        say(&format!(
-            "kontiki: resuming after line {}, with {} already imported",
+        note(&format!(
+            "resuming after line {}, with {} already imported",
             checkpoint.lines,
             show_rows(checkpoint.rows)
         ));
@@ -213,7 +212,7 @@ pub async fn run(client: &Client, output: Output, opened: Opened) -> Result<(), 
         let advice = if failure.exit == Exit::Usage {
             // A user who corrects a bad row may also delete the rows before it.
             if let Some(Err(failure)) = import.state.as_deref().map(Checkpoint::remove) {
-                say(&format!("kontiki: {failure}; add --restart to the next import"));
+                note(&format!("{failure}; add --restart to the next import"));
             }
             format!("{} put; the next import begins with the first row again", show_rows(rows))
         } else if progress.save() {
@@ -229,24 +228,22 @@ pub async fn run(client: &Client, output: Output, opened: Opened) -> Result<(), 
     }
 
     if let Some(Err(failure)) = import.state.as_deref().map(Checkpoint::remove) {
-        say(&format!(
-            "kontiki: {failure}; remove it, or the next import of this file begins at its end"
-        ));
+        note(&format!("{failure}; remove it, or the next import of this file begins at its end"));
     }
 
     if lines.leased > 0 {
-        say(&format!("kontiki: left out {} under leases", show_rows(lines.leased)));
+        note(&format!("left out {} under leases", show_rows(lines.leased)));
     }
     if lines.expired > 0 {
-        say(&format!("kontiki: left out {} whose TTL has passed", show_rows(lines.expired)));
+        note(&format!("left out {} whose TTL has passed", show_rows(lines.expired)));
     }
     if lines.flagged > 0 {
-        say(&format!("kontiki: dropped Consul's flags of {}", show_rows(lines.flagged)));
+        note(&format!("dropped Consul's flags of {}", show_rows(lines.flagged)));
     }
     let kept = namespace.kept();
     if kept > 0 {
         let rows = show_rows(kept);
-        say(&format!("kontiki: left out {rows} whose keys exist; --overwrite would replace those"));
+        note(&format!("left out {rows} whose keys exist; --overwrite would replace those"));
     }
 
     let rows = rows - kept;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
+use kontiki::admin::KeyRange;
 use kontiki::error::{CallError, Reject};
 use kontiki::{AddRefusal, Error, Increment, OpResult, ReadLevel, Ttl, limits};
 use kontiki_client::{Client, ScanOptions, Seen, WriteBatch, WriteReply};
@@ -14,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 use super::table_guard;
 use crate::args::low::ScanArgs;
-use crate::args::{Condition, Expiry, Guarded, KeySpan, OutputFormat, Source};
+use crate::args::{Expiry, Guarded, OutputFormat, Source};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Listing, Output, Stop};
 use crate::values;
@@ -164,19 +165,10 @@ fn new_key(to: &Guarded) -> Result<Bytes, Error> {
 /// Applies an operation, if the conditions hold and it harms no table.
 async fn write(
     client: &Client,
-    Guarded { key, conditions, force }: Guarded,
+    Guarded { key, conditions, options, force }: Guarded,
     operation: impl FnOnce(WriteBatch) -> WriteBatch,
 ) -> Result<Seen<WriteReply>, Failure> {
-    let options: Vec<_> = conditions.iter().map(Condition::option).collect();
-    let batch =
-        conditions.into_iter().fold(WriteBatch::new(), |batch, condition| match condition {
-            Condition::Absent => batch.if_absent(key.clone()),
-            Condition::Exists => batch.if_exists(key.clone()),
-            Condition::Version(version) => batch.if_version(key.clone(), version),
-            Condition::Value(value) => batch.if_value(key.clone(), value),
-        });
-
-    let batch = operation(batch).and(table_guard::guard_key(client, &key, force).await?);
+    let batch = operation(conditions).and(table_guard::guard_key(client, &key, force).await?);
     client.write_with(batch, None).await.map_err(|error| refused(error, &options))
 }
 
@@ -227,7 +219,7 @@ pub async fn delete(client: &Client, output: Output, to: Guarded) -> Result<(), 
 pub async fn delete_range(
     client: &Client,
     output: Output,
-    span: KeySpan,
+    span: KeyRange,
     force: bool,
 ) -> Result<(), Stop> {
     table_guard::guard_range(client, &span, force).await?;
@@ -240,7 +232,7 @@ pub async fn delete_range(
 pub async fn scan(
     client: &Client,
     output: Output,
-    span: KeySpan,
+    span: KeyRange,
     scan: ScanArgs,
 ) -> Result<(), Stop> {
     let mut options = ScanOptions::range(span.start, span.end).level(scan.level.level);

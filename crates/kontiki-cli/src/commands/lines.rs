@@ -11,7 +11,6 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt as _};
 use tokio::sync::mpsc;
 use tokio_util::io::StreamReader;
 
-use super::access::now_ms;
 use super::objects::Objects;
 use super::row_formats::{self, FileRow, Parsed};
 use super::time_left::TimeLeft;
@@ -20,6 +19,7 @@ use crate::checkpoint::{Checkpoint, Fingerprint};
 use crate::encoding::Encoding;
 use crate::failure::Failure;
 use crate::text;
+use crate::values::wall_ms;
 
 const STDIN: &str = "standard input";
 const RECIPES: &str = "for PostgreSQL, SQLite, CSV and Redis, see \
@@ -207,7 +207,7 @@ impl Lines {
             let Some(FileRow { key, value, ttl, if_absent, is_typed }) = parsed.into_row() else {
                 continue;
             };
-            if ttl.is_some_and(|ttl| ttl.is_over(now_ms())) {
+            if ttl.is_some_and(|ttl| ttl.is_over(wall_ms())) {
                 self.expired += 1;
                 continue;
             }

@@ -48,19 +48,20 @@ use crate::signals::Signals;
 /// to the writer's final reads.
 pub async fn run(args: LocalArgs, timeout: Duration, output: Output) -> Result<(), Stop> {
     let dir = std::path::absolute(&args.dir).map_err(Failure::on_path("finding", &args.dir))?;
-    let of_node =
-        |node| Layout::open(&dir).and_then(|layout| layout.check_known(node).map(|()| layout));
+    let open = || Layout::open(&dir);
+    let of_node = |node| open().and_then(|layout| layout.check_known(node).map(|()| layout));
+    let change = async |request| change(&open()?, request, output).await;
 
     match args.into_command()? {
         LocalCommand::Run(asked) => run_in_foreground(&dir, asked, timeout, output).await,
         LocalCommand::Up(asked) => up(&dir, &asked, output).await,
-        LocalCommand::Supervise => supervise(&Layout::open(&dir)?).await,
+        LocalCommand::Supervise => supervise(&open()?).await,
         LocalCommand::Down => {
-            let done = stop(&Layout::open(&dir)?).await?;
+            let done = stop(&open()?).await?;
             output.confirm(&done, json!({ "message": done }))
         }
         LocalCommand::Wipe => wipe(&dir, output).await,
-        LocalCommand::Status => status(&Layout::open(&dir)?, timeout, output).await,
+        LocalCommand::Status => status(&open()?, timeout, output).await,
         LocalCommand::Start { node, server } => {
             let layout = of_node(node.node)?;
             let launch = Launch::of_node(&server)?;
@@ -68,19 +69,19 @@ pub async fn run(args: LocalArgs, timeout: Duration, output: Output) -> Result<(
             launch::start_node(&layout, node.node, launch, output).await
         }
         LocalCommand::Add(server) => {
-            launch::add_node(&Layout::open(&dir)?, Launch::of_node(&server)?, timeout, output).await
+            launch::add_node(&open()?, Launch::of_node(&server)?, timeout, output).await
         }
-        LocalCommand::Retire(one) => retire(&Layout::open(&dir)?, one.node, timeout, output).await,
-        LocalCommand::Stop(one) => change(&dir, Request::Stop(one.node), output).await,
-        LocalCommand::Kill(one) => change(&dir, Request::Kill(one.node), output).await,
-        LocalCommand::Pause(one) => change(&dir, Request::Pause(one.node), output).await,
-        LocalCommand::Resume(one) => change(&dir, Request::Resume(one.node), output).await,
-        LocalCommand::Isolate(one) => change(&dir, Request::Isolate(one.node), output).await,
+        LocalCommand::Retire(one) => retire(&open()?, one.node, timeout, output).await,
+        LocalCommand::Stop(one) => change(Request::Stop(one.node)).await,
+        LocalCommand::Kill(one) => change(Request::Kill(one.node)).await,
+        LocalCommand::Pause(one) => change(Request::Pause(one.node)).await,
+        LocalCommand::Resume(one) => change(Request::Resume(one.node)).await,
+        LocalCommand::Isolate(one) => change(Request::Isolate(one.node)).await,
         LocalCommand::Slow { node, delay } => {
-            change(&dir, Request::Slow(node.node, delay.as_millis() as u64), output).await
+            change(Request::Slow(node.node, delay.as_millis() as u64)).await
         }
-        LocalCommand::Heal { node } => change(&dir, Request::Heal(node), output).await,
-        LocalCommand::Write { time } => write(&Layout::open(&dir)?, time, timeout, output).await,
+        LocalCommand::Heal { node } => change(Request::Heal(node)).await,
+        LocalCommand::Write { time } => write(&open()?, time, timeout, output).await,
         LocalCommand::Logs(one) => logs::follow(&of_node(one.node)?.log(one.node)).await,
     }
 }
@@ -185,8 +186,7 @@ async fn wipe(dir: &Path, output: Output) -> Result<(), Stop> {
 }
 
 /// Injects or repairs a fault.
-async fn change(dir: &Path, request: Request, output: Output) -> Result<(), Stop> {
-    let layout = Layout::open(dir)?;
+async fn change(layout: &Layout, request: Request, output: Output) -> Result<(), Stop> {
     let undo = match request {
         Request::Kill(node) | Request::Stop(node) | Request::Retire(node) => {
             Some(format!("start {node}"))
@@ -196,20 +196,19 @@ async fn change(dir: &Path, request: Request, output: Output) -> Result<(), Stop
         _ => None,
     };
 
-    let (done, state) = control::ask(&layout, request).await?;
+    let (done, state) = control::ask(layout, request).await?;
     let hint = undo
-        .map(|verb| format!("; to undo that: {} {verb}", launch::typed_command(&layout)))
-        .unwrap_or_default();
+        .map_or_default(|verb| format!("; to undo that: {} {verb}", launch::typed_command(layout)));
     output.confirm(format!("{done}{hint}"), json!({ "message": done, "nodes": state.nodes }))
 }
 
 async fn retire(layout: &Layout, node: u8, timeout: Duration, output: Output) -> Result<(), Stop> {
     layout.check_node(node)?;
     // Without this cluster's supervisor, another cluster might answer at its ports.
-    control::ask(layout, Request::State).await?;
+    control::state(layout).await?;
 
     members::decommission(layout, node, timeout).await?;
-    change(&layout.dir, Request::Retire(node), output).await
+    change(layout, Request::Retire(node), output).await
 }
 
 fn describe(one: &NodeState) -> String {
@@ -230,7 +229,7 @@ fn describe(one: &NodeState) -> String {
 
 async fn status(layout: &Layout, timeout: Duration, output: Output) -> Result<(), Stop> {
     let nodes = if control::is_supervised(layout) {
-        control::ask(layout, Request::State).await?.1.nodes
+        control::state(layout).await?.nodes
     } else {
         let stopped =
             |node| NodeState { node, pid: None, is_paused: false, faults: Faults::default() };
@@ -264,7 +263,7 @@ async fn write(
     output: Output,
 ) -> Result<(), Stop> {
     // Without this cluster's supervisor, another cluster might answer at its ports.
-    control::ask(layout, Request::State).await?;
+    control::state(layout).await?;
     let client = connect(layout, timeout).await?;
 
     let mut signals = Signals::listen();

@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::args::OutputFormat;
 use crate::args::coordination::LockArgs;
 use crate::failure::{Exit, Failure};
-use crate::log::say;
+use crate::log::note;
 use crate::output::{Output, Stop};
 use crate::signals::{Received, Signals};
 use job::{CHECK_EVERY, Job};
@@ -104,9 +104,9 @@ pub async fn run(
             ))
             .into());
         }
-        Err(error) => say(&format!(
-            "kontiki: the lock `{name}` was not released, and expires after its TTL: {error}"
-        )),
+        Err(error) => {
+            note(&format!("the lock `{name}` was not released, and expires after its TTL: {error}"))
+        }
     }
     Err(stop)
 }
@@ -136,7 +136,7 @@ async fn acquire(
         Ok(acquired) => acquired,
         Err(_) => {
             if output.format == OutputFormat::Table {
-                say(&format!("kontiki: waiting for the lock `{name}`"));
+                note(&format!("waiting for the lock `{name}`"));
             }
             acquiring.await
         }
@@ -202,8 +202,8 @@ impl Supervisor<'_> {
             checked_at = Instant::now();
             if !is_abandoned && Pid::parent() != self.relay {
                 is_abandoned = true;
-                say(&format!(
-                    "kontiki: killed while holding the lock `{}`; stopping the command",
+                note(&format!(
+                    "killed while holding the lock `{}`; stopping the command",
                     self.name
                 ));
                 self.job.stop(checked_at + self.asked.kill_after).await;
@@ -242,8 +242,8 @@ impl Supervisor<'_> {
     fn explain_waiting(&mut self) {
         let name = self.name;
         let left = self.job.show_processes();
-        say(&format!(
-            "kontiki: the command has ended; the lock `{name}` is held until the processes that it \
+        note(&format!(
+            "the command has ended; the lock `{name}` is held until the processes that it \
              has started end: {left} (--only-command does not wait for them)"
         ));
     }

@@ -5,11 +5,10 @@ use kontiki::Client;
 use kontiki_recipes::inspect::{LockEntry, LockSummary, lock_entries, locks};
 use serde_json::{Value, json};
 
-use super::access::now_ms;
 use crate::args::recipes::LocksArgs;
 use crate::failure::Failure;
 use crate::output::{self, Listing, Output, Stop};
-use crate::values::show_ms;
+use crate::values::{show_ms, wall_ms};
 
 /// Each page lists all leases again.
 const PAGE_LOCKS: usize = 1000;
@@ -73,7 +72,7 @@ async fn show(client: &Client, output: Output, name: &[u8]) -> Result<(), Stop> 
 }
 
 fn age_ms(entry: &LockEntry) -> u64 {
-    now_ms().saturating_sub(entry.version.ms())
+    wall_ms().saturating_sub(entry.version.ms())
 }
 
 fn entry_cells(output: Output, entry: &LockEntry) -> [String; 3] {

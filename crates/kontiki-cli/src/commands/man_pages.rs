@@ -16,9 +16,7 @@ pub fn write(dir: &Path) -> Result<(), Stop> {
     let mut command = LowArgs::command();
     command.build();
     let written = std::fs::create_dir_all(dir).and_then(|()| pages(&command, dir));
-    written.map_err(|error| {
-        Failure::file(format!("writing the manual pages into {}", dir.display()), &error).into()
-    })
+    Ok(written.map_err(Failure::on_path("writing the manual pages into", dir))?)
 }
 
 /// Writes the page of a command, and the pages of its subcommands.

@@ -9,7 +9,7 @@ use kontiki_recipes::inspect::{Kind, Search};
 use tokio::time::Instant;
 
 use crate::args::OutputFormat;
-use crate::log::say;
+use crate::log::note;
 use crate::output::{Output, Stop};
 
 /// How long names are collected before they are printed.
@@ -38,8 +38,10 @@ impl Names {
             return Ok(None);
         }
         if self.explain_at.take_if(|at| Instant::now() >= *at).is_some() {
-            say("kontiki: looking through the other keys for further names; --prefix narrows the \
-                 search");
+            note(
+                "looking through the other keys for further names; --prefix narrows the \
+                 search",
+            );
         }
 
         let found = self.search.next_within(COLLECT_FOR).await?;

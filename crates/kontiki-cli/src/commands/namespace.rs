@@ -8,7 +8,7 @@ use kontiki_backup::shared::recreate_pinned;
 use serde_json::{Value, json};
 
 use super::user::unconfirmed;
-use crate::log::say;
+use crate::log::note;
 use crate::output::{self, Output, Stop};
 use crate::values::{mark_unverified, show_bytes};
 
@@ -57,8 +57,8 @@ async fn warn_of_wide_grants(client: &Client) {
         all.users.iter().filter(|(_, user)| user.grants.iter().any(|grant| wide.contains(grant)));
     let names: Vec<_> = users.map(|(name, _)| name.as_str()).collect();
     if !names.is_empty() {
-        say(&format!(
-            "kontiki: grants on all namespaces cover this one too: those of {}; grant with \
+        note(&format!(
+            "grants on all namespaces cover this one too: those of {}; grant with \
              --namespace to keep teams apart",
             names.join(", ")
         ));

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use self::can_stop::can_stop;
 use crate::args::node::NodeCommand;
 use crate::failure::Failure;
-use crate::log::say;
+use crate::log::note;
 use crate::output::{self, Output, Stop};
 use crate::values::NodeName;
 
@@ -114,7 +114,7 @@ async fn list(client: &Client, output: Output) -> Result<(), Stop> {
         for address in
             client.with_timeout(NOTE_TIMEOUT).readmitted_addresses().await.unwrap_or_default()
         {
-            say(&format!("kontiki: {address} is readmitted, and no node has joined there yet"));
+            note(&format!("{address} is readmitted, and no node has joined there yet"));
         }
     }
     Ok(())
@@ -173,7 +173,7 @@ async fn remove(client: &Client, output: Output, node: &NodeName, force: bool) -
     let node = id_of(&client.map(), node)?;
     client.remove_node(node, force).await?;
     if let Some(found) = replacement(&client.map(), node) {
-        say(&format!("kontiki: warning: {found}, which remains a member"));
+        note(&format!("warning: {found}, which remains a member"));
     }
     output.confirm(
         format!(
@@ -203,8 +203,8 @@ async fn readmit(client: &Client, output: Output, node: &NodeName) -> Result<(),
         .await
         .is_ok_and(|revoked| revoked.values().any(|owner| *owner == named))
     {
-        say(&format!(
-            "kontiki: warning: the certificate key of {named} stays revoked; give the server a \
+        note(&format!(
+            "warning: the certificate key of {named} stays revoked; give the server a \
              certificate with a new key"
         ));
     }

@@ -56,6 +56,7 @@ async fn split(client: &Client, output: Output, keys: Vec<Bytes>) -> Result<(), 
     let touched: BTreeMap<&Bytes, &Descriptor> =
         touched.map(|descriptor| (&descriptor.range.start, descriptor)).collect();
     let statuses = await_leaders(client, touched.values().copied()).await;
+    let names = cluster::namespace_names(client).await;
     let old = done.iter().filter(|(_, reshaped)| !reshaped.changed).map(|(key, _)| {
         let right = touched.get(&kontiki::admin::key::internal(client.namespace_id(), key));
         let right = right.map_or_else(|| "a partition".to_owned(), |right| right.id.to_string());
@@ -64,7 +65,7 @@ async fn split(client: &Client, output: Output, keys: Vec<Bytes>) -> Result<(), 
 
     let rows = touched.values().map(|descriptor| {
         let leader = output::or_dash(leader_of(descriptor, &statuses));
-        vec![descriptor.id.to_string(), show_range(descriptor, encoding), leader]
+        vec![descriptor.id.to_string(), show_range(descriptor, &names, encoding), leader]
     });
     let is_changed = done.iter().any(|(_, reshaped)| reshaped.changed);
     let table = is_changed.then(|| output::table(&["PARTITION", "KEYS", "LEADER"], rows));
@@ -107,7 +108,8 @@ async fn merge(client: &Client, output: Output, key: Bytes) -> Result<(), Stop> 
     let reshaped = client.merge_at(key.clone()).await.map_err(|error| unfinished(error, again))?;
     let human = match (reshaped.partitions.first(), reshaped.gone) {
         (Some(left), Some(gone)) => {
-            format!("{} holds {} now; {gone} is gone", left.id, show_range(left, encoding))
+            let keys = show_range(left, &cluster::namespace_names(client).await, encoding);
+            format!("{} holds {keys} now; {gone} is gone", left.id)
         }
         _ => format!("no partition begins at {}; nothing to do", show_key(&key, encoding)),
     };

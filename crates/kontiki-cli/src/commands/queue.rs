@@ -16,7 +16,7 @@ use crate::args::recipes::{PushArgs, QueueCommand, QueueName, State};
 use crate::args::{OutputFormat, Source};
 use crate::encoding::show_text;
 use crate::failure::Failure;
-use crate::log::say;
+use crate::log::note;
 use crate::output::{self, Listing, Output, Stop, or_dash};
 use crate::values::{counted, show_ms, timestamp};
 
@@ -238,7 +238,7 @@ impl Named {
         let is_cut = listing.count == limit && output.format == OutputFormat::Table;
         listing.finish("there is no such job")?;
         if is_cut {
-            say("kontiki: there may be more jobs; --limit 0 lists all");
+            note("there may be more jobs; --limit 0 lists all");
         }
         Ok(())
     }

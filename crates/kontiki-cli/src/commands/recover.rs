@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use kontiki::access::{Mode, Policy};
 use kontiki::admin::offline::LogEnd;
+use kontiki::namespace::Namespaces;
 use kontiki::{NodeId, limits};
 use kontiki_backup::shared::{Plan, TargetDir};
 use serde_json::{Value, json};
@@ -28,7 +29,7 @@ use serde_json::{Value, json};
 use self::choice::{Piece, SurvivingReplica};
 use self::losses::Loss;
 use self::survey::Survey;
-use super::backup::{note, shown_in};
+use super::backup::shown_in;
 use super::cluster::{other_namespace, show_keys, user_bound};
 use super::findings;
 use super::import::bar;
@@ -36,7 +37,7 @@ use super::restore::start_with;
 use crate::args::low::RecoverArgs;
 use crate::encoding::Encoding;
 use crate::failure::Failure;
-use crate::log::say;
+use crate::log::note;
 use crate::output::{self, Output, Stop};
 use crate::values::show_rows;
 
@@ -152,7 +153,7 @@ fn check(
     }
 
     for (node, why) in &survey.refusals {
-        say(&format!("kontiki: {node} would not serve: {why}"));
+        note(&format!("{node} would not serve: {why}"));
     }
     if survey.is_healthy() && !asked.force {
         let refused: Vec<String> = survey.refusals.keys().map(NodeId::to_string).collect();
@@ -172,7 +173,7 @@ fn check(
     let missing =
         survey.pieces.iter().filter(|piece| !piece.is_system() && piece.source.is_none()).map(
             |piece| {
-                let keys = show_keys(&piece.keys, Encoding::default());
+                let keys = show_keys(&piece.keys, &Namespaces::default(), Encoding::default());
                 piece.partition.as_ref().map_or_else(
                     || format!("the keys {keys}"),
                     |known| format!("{} ({keys})", known.id),
@@ -293,7 +294,7 @@ fn lines(survey: &Survey, encoding: Encoding) -> String {
             };
 
             let other = source.map(|source| source.now.id).filter(|other| Some(*other) != id);
-            let other = other.map(|other| format!(" of {other}")).unwrap_or_default();
+            let other = other.map_or_default(|other| format!(" of {other}"));
             let nodes: Vec<String> = piece.not_seen().iter().map(NodeId::to_string).collect();
             let lost = match source.map(|source| source.found.last.index) {
                 None if node.is_none() => "EVERYTHING: no replica is left".to_owned(),
@@ -323,7 +324,7 @@ fn lines(survey: &Survey, encoding: Encoding) -> String {
                 if piece.is_system() {
                     "(system)".to_owned()
                 } else {
-                    show_keys(&piece.keys, encoding)
+                    show_keys(&piece.keys, &Namespaces::default(), encoding)
                 },
                 or_none(node.map(|node| node.to_string())),
                 end(source.map(|source| source.found.applied)),

@@ -12,7 +12,7 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use crate::args::replicas::ReplicasChange;
-use crate::log::say;
+use crate::log::note;
 use crate::output::{self, Output, Stop};
 use crate::values::counted;
 
@@ -63,8 +63,8 @@ impl Progress {
     fn warn_of_few_nodes(&self) {
         let Self { replicas, nodes, .. } = *self;
         if nodes < replicas as usize {
-            say(&format!(
-                "kontiki: warning: {replicas} replicas need {replicas} nodes, and the cluster has \
+            note(&format!(
+                "warning: {replicas} replicas need {replicas} nodes, and the cluster has \
                  {nodes}; the missing replicas are added when nodes join"
             ));
         }

@@ -10,9 +10,10 @@ use kontiki_backup::{
 };
 use serde_json::{Value, json};
 
-use super::backup::{note, shown_in, time};
+use super::backup::{shown_in, time};
 use super::import::bar;
 use crate::args::{Restore, RestoreInto, RestorePrefix};
+use crate::log::note;
 use crate::output::{self, Output, Stop};
 use crate::settings::InitialPartitioning;
 use crate::signals;

@@ -8,11 +8,11 @@ use kontiki_recipes::inspect::{TableKey, parse_tuple};
 use serde::de::IgnoredAny;
 use serde_json::{Deserializer, Map, Value};
 
-use super::access::now_ms;
 use super::time_left::TimeLeft;
 use crate::args::low::Foreign;
 use crate::encoding::{Encoding, take_field};
 use crate::text;
+use crate::values::wall_ms;
 
 type Object = Map<String, Value>;
 
@@ -116,7 +116,7 @@ fn own(mut object: Object, text: &[u8], encoding: Encoding) -> Result<FileRow, S
     let if_absent = object.remove("if_absent").map_or(Some(false), |given| given.as_bool());
     let if_absent = if_absent.ok_or("its `if_absent` is neither true nor false")?;
 
-    let ttl = TimeLeft::take(&mut object, now_ms())?;
+    let ttl = TimeLeft::take(&mut object, wall_ms())?;
     if let Some(unknown) = object.keys().next() {
         return Err(format!("`{unknown}` is not a known field"));
     }

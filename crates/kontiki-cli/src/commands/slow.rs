@@ -7,15 +7,15 @@ use serde_json::{Value, json};
 use super::cluster::gathered;
 use super::reports;
 use crate::encoding::show_text;
-use crate::log::say;
+use crate::log::note;
 use crate::output::{self, Output, Stop, or_dash};
-use crate::values::{time_of, timestamp};
+use crate::values::show_time;
 
 /// Prints one row for each slow call, the newest last.
 pub async fn list(client: &Client, output: Output) -> Result<(), Stop> {
     let mut calls = gathered(client.slow_calls().await?, |node, error| {
         let why = show_text(error.to_string());
-        say(&format!("kontiki: the slow calls of {} are missing: {why}", node.id));
+        note(&format!("the slow calls of {} are missing: {why}", node.id));
     })?;
     calls.sort_by_key(|call| call.ended_ms);
     output.print(
@@ -33,7 +33,7 @@ fn table(calls: &[CallReport]) -> String {
     let rows = calls.iter().cloned().map(|mut call| {
         reports::escape(&mut call);
         vec![
-            format!("{:.3}", timestamp(time_of(call.ended_ms))),
+            show_time(call.ended_ms),
             or_dash(call.node),
             call.operation.clone(),
             or_dash(call.partition),

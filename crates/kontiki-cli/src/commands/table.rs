@@ -14,7 +14,6 @@ use kontiki_recipes::inspect::{
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-use super::access::now_ms;
 use super::export::Sink;
 use super::names::Names;
 use super::time_left::TimeLeft;
@@ -22,11 +21,11 @@ use crate::args::recipes::{RowArgs, TableCommand, Tuple};
 use crate::args::{OutputFormat, Target};
 use crate::encoding::Encoding;
 use crate::failure::Failure;
-use crate::log::say;
+use crate::log::note;
 use crate::output::{self, Listing, Output, Stop};
 use crate::signals::Signals;
 use crate::text::for_shell;
-use crate::values::show_rows;
+use crate::values::{show_rows, wall_ms};
 
 const READS_AT_ONCE: usize = 32;
 /// An export reads the TTLs of this many rows at a time.
@@ -65,7 +64,7 @@ pub async fn run(client: &Client, output: Output, command: TableCommand) -> Resu
 
 fn select(client: &Client, rows: RowArgs) -> Result<(TableView, RowSelection), Error> {
     let RowArgs { table, index, prefix, after, reverse } = rows;
-    let prefix = prefix.map(|prefix| prefix.0).unwrap_or_default();
+    let prefix = prefix.map_or_default(|prefix| prefix.0);
     let selection = RowSelection {
         index,
         prefix,
@@ -228,8 +227,8 @@ async fn scan(
         if listing.count == limit {
             listing.flush()?;
             if output.format == OutputFormat::Table && rows.try_next().await?.is_some() {
-                say(&format!(
-                    "kontiki: for further rows, add --after={}",
+                note(&format!(
+                    "for further rows, add --after={}",
                     for_shell(&format_tuple(&row.position))
                 ));
             }
@@ -256,8 +255,7 @@ fn row_json(table: &TableView, row: &TableRow, ttl: Option<TimeLeft>) -> String 
     let indexed = row
         .indexed
         .as_ref()
-        .map(|value| format!(r#""indexed":{},"#, format_tuple(value)))
-        .unwrap_or_default();
+        .map_or_default(|value| format!(r#""indexed":{},"#, format_tuple(value)));
 
     let name = Value::from(table.name());
     let key = format_tuple(&row.key);
@@ -333,7 +331,7 @@ async fn with_ttls(
     });
     let lifetimes: BTreeMap<_, _> = try_join_all(ranges).await?.into_iter().flatten().collect();
 
-    let read_ms = now_ms();
+    let read_ms = wall_ms();
     let ttl = |row: &Row| TimeLeft::of(lifetimes.get(&row.key)?, row, read_ms);
     Ok(rows.iter().map(|row| row_json(table, row, ttl(&row.stored))).collect())
 }
@@ -386,7 +384,7 @@ async fn export(
 
     let summary = format!("exported {}", show_rows(sink.rows));
     if file.is_none() {
-        say(&format!("kontiki: {summary}"));
+        note(&summary);
         return Ok(());
     }
     output.confirm(summary, json!({ "rows": sink.rows }))

@@ -8,15 +8,14 @@ mod import;
 mod row_keys;
 
 use bytes::Bytes;
-use kontiki::admin::key;
+use kontiki::admin::{KeyRange, key};
 use kontiki::{Error, ErrorKind};
 use kontiki_client::{Client, WriteBatch};
 use kontiki_recipes::inspect::{TableKey, TablePart, TableSchema, TableView, queue_exists};
 
 pub use self::import::{ImportGuard, Precondition};
 pub use self::row_keys::check_is_tuple;
-use crate::args::KeySpan;
-use crate::log::say;
+use crate::log::note;
 
 /// A table that has a schema record.
 struct Table {
@@ -48,8 +47,8 @@ impl Table {
             return Err(Error::new(ErrorKind::Invalid, why));
         }
 
-        say(&format!(
-            "kontiki: lookups in the indexes of the table `{name}` will fail until the application \
+        note(&format!(
+            "lookups in the indexes of the table `{name}` will fail until the application \
              calls `Table::upgrade`"
         ));
         Ok(self.schema.without_indexes())
@@ -69,7 +68,7 @@ pub async fn guard_key(client: &Client, key: &[u8], force: bool) -> Result<Write
 
 /// Prepares the delete of a range. Only a table in which the range starts or ends can be deleted in
 /// part.
-pub async fn guard_range(client: &Client, span: &KeySpan, force: bool) -> Result<(), Error> {
+pub async fn guard_range(client: &Client, span: &KeyRange, force: bool) -> Result<(), Error> {
     if !force {
         check_not_table_and_queue(client, span).await?;
     }
@@ -87,7 +86,7 @@ pub async fn guard_range(client: &Client, span: &KeySpan, force: bool) -> Result
 }
 
 /// The prefix `orders/.` is easily meant as the table `orders` alone.
-async fn check_not_table_and_queue(client: &Client, span: &KeySpan) -> Result<(), Error> {
+async fn check_not_table_and_queue(client: &Client, span: &KeyRange) -> Result<(), Error> {
     let is_whole = |name: &&str| {
         span.start.len() == name.len() + "/.".len() && span.end == key::prefix_end(&span.start)
     };
@@ -108,7 +107,7 @@ async fn check_not_table_and_queue(client: &Client, span: &KeySpan) -> Result<()
 }
 
 /// Any other range, such as `app/.cache/`, must not need the right to read a schema record.
-fn reaches_rows_or_entries(span: &KeySpan, table: &str) -> bool {
+fn reaches_rows_or_entries(span: &KeyRange, table: &str) -> bool {
     ["index", "rows"].iter().any(|part| {
         let prefix = Bytes::from(format!("{table}/.{part}/"));
         span.start < key::prefix_end(&prefix) && (span.end.is_empty() || prefix < span.end)

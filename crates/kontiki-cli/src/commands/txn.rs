@@ -7,7 +7,7 @@ use kontiki::admin::TxnStatus;
 use serde_json::{Value, json};
 
 use super::cluster::gathered;
-use crate::log::say;
+use crate::log::note;
 use crate::output::{self, Output, Stop};
 
 fn state(txn: &TxnStatus) -> &'static str {
@@ -17,7 +17,7 @@ fn state(txn: &TxnStatus) -> &'static str {
 /// Prints one row for each transaction and partition.
 pub async fn list(client: &Client, output: Output) -> Result<(), Stop> {
     let mut all = gathered(client.transactions().await?, |node, error| {
-        say(&format!("kontiki: the partitions that {node} leads are missing: {error}"));
+        note(&format!("the partitions that {node} leads are missing: {error}"));
     })?;
     all.sort_by_key(|txn| Reverse(txn.age_ms));
     let map = client.map();
@@ -26,7 +26,7 @@ pub async fn list(client: &Client, output: Output) -> Result<(), Stop> {
     };
     let rows = all.iter().map(|txn| {
         let age = format!("{:.1} s", txn.age_ms as f64 / 1000.0);
-        let decider = decider(txn).map(|id| id.to_string()).unwrap_or_default();
+        let decider = decider(txn).map_or_default(|id| id.to_string());
         vec![
             txn.id.clone(),
             txn.partition.to_string(),

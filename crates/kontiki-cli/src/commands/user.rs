@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::args::access::{GrantArgs, UserCommand};
 use crate::encoding::Encoding;
 use crate::failure::Failure;
-use crate::log::say;
+use crate::log::note;
 use crate::output::{self, Output, Stop};
 
 pub async fn run(
@@ -30,8 +30,10 @@ pub async fn run(
                 all.users.entry(name.clone()).or_default();
             }
             if all.mode != Mode::Closed && !has_auth {
-                say("kontiki: the cluster is open: every caller may do everything until \
-                     `kontiki access close`");
+                note(
+                    "the cluster is open: every caller may do everything until \
+                     `kontiki access close`",
+                );
             }
             return list(
                 &all,
@@ -45,8 +47,10 @@ pub async fn run(
             let key = token.key()?;
             let unconfirmed = unconfirmed(&changed.unconfirmed);
             if token.authority()?.is_empty() {
-                say("kontiki: the nodes have no secret, so a client needs --tls-ca beside this \
-                     token");
+                note(
+                    "the nodes have no secret, so a client needs --tls-ca beside this \
+                     token",
+                );
             }
             let object = json!({
                 "user": name,
@@ -96,8 +100,8 @@ pub async fn apply(
 /// ids.
 pub fn unconfirmed(nodes: &[kontiki::NodeId]) -> Vec<u64> {
     for node in nodes {
-        say(&format!(
-            "kontiki: {node} has not confirmed the change; it enforces the previous access rules \
+        note(&format!(
+            "{node} has not confirmed the change; it enforces the previous access rules \
              until it reconnects"
         ));
     }

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use crate::args::OutputFormat;
 use crate::failure::Failure;
-use crate::log::say;
+use crate::log::note;
 use crate::output::{self, Output, Stop};
 use crate::signals::Signals;
 
@@ -60,7 +60,7 @@ impl Printer {
             output::line(&lines.join("\n"))?;
         }
         if ends_rows && self.output.format == OutputFormat::Table {
-            say("kontiki: all rows are printed; new writes follow");
+            note("all rows are printed; new writes follow");
         }
         Ok(())
     }
@@ -68,15 +68,15 @@ impl Printer {
     /// Reports restarts and lag on standard error, since the event lines cannot show them.
     fn remark(&mut self, update: &Update) {
         if update.restarts && self.token_printed_at.is_some() {
-            say("kontiki: the history behind this watch is gone; all rows follow");
+            note("the history behind this watch is gone; all rows follow");
         }
         let is_stale = update.age.is_some_and(|age| age >= STALE);
         match (std::mem::replace(&mut self.is_stale, is_stale), is_stale) {
-            (false, true) => say(&format!(
-                "kontiki: this watch is more than {STALE:?} behind the cluster; it continues, and \
+            (false, true) => note(&format!(
+                "this watch is more than {STALE:?} behind the cluster; it continues, and \
                  loses no events"
             )),
-            (true, false) => say("kontiki: this watch has caught up"),
+            (true, false) => note("this watch has caught up"),
             _ => {}
         }
     }

@@ -145,11 +145,7 @@ mod tests {
             keep: Some(Keep::Chains(3)),
         };
         assert_eq!(merged(&ServerArgs::default(), file), Ok(expected.clone()));
-        let args = ServerArgs {
-            backup_to: Some("/mnt/b".into()),
-            backup_keep: Some("2d".into()),
-            ..ServerArgs::default()
-        };
+        let args = ServerArgs::default().with("backup_to", "/mnt/b").with("backup_keep", "2d");
         let to = Some("/mnt/b".into());
         let keep = Some(Keep::For(Duration::from_secs(2 * 86_400)));
         assert_eq!(merged(&args, file), Ok(Backups { to, keep, ..expected }));

@@ -9,8 +9,8 @@ use std::path::Path;
 use kontiki::admin::{Problem, Severity};
 
 use super::ServerSettings;
-use super::file::SettingValue;
-use super::flags::{ContainerArgs, SettingsFile};
+use super::file::{SettingList, SettingsFile};
+use super::flags::ContainerArgs;
 use crate::text::bare;
 use crate::values::addresses;
 
@@ -20,15 +20,15 @@ const ZONE_BYTES_MAX: usize = 128;
 impl ContainerArgs {
     /// Adds the image's defaults to the source with the lowest precedence.
     pub fn with_defaults(&self, mut file: SettingsFile) -> SettingsFile {
-        for (setting, default) in [
-            (&mut file.data, &self.default_data),
-            (&mut file.listen, &self.default_listen),
-            (&mut file.http, &self.default_http),
+        for (name, default) in [
+            ("data", &self.default_data),
+            ("listen", &self.default_listen),
+            ("http", &self.default_http),
         ] {
-            if default.is_some()
-                && setting.as_ref().is_none_or(|SettingValue(line)| bare(line).is_empty())
+            if let Some(default) = default
+                && file.line(name).is_none_or(|line| bare(&line).is_empty())
             {
-                *setting = default.clone().map(SettingValue);
+                file.values.insert(name, SettingList::Joined(default.clone()));
             }
         }
         file
@@ -121,13 +121,11 @@ mod tests {
 
     fn load(base: &str, more: &str) -> ServerSettings {
         let line = format!("server {base} {more}");
-        let matches = ServerArgs::augment_args(clap::Command::new("server"))
-            .try_get_matches_from(line.split_whitespace());
-        ServerSettings::load(
-            ServerArgs::from_arg_matches(&matches.expect("flags")).expect("flags"),
-            Encoding::Text,
-        )
-        .expect(&line)
+        let server = ServerArgs::augment_args(clap::Command::new("server"));
+        let matches = server.clone().try_get_matches_from(line.split_whitespace()).expect("flags");
+        let mut args = ServerArgs::from_arg_matches(&matches).expect("flags");
+        args.fill(&server, &matches);
+        ServerSettings::load(args, Encoding::Text).expect(&line)
     }
 
     #[test]

@@ -4,7 +4,7 @@
 //! **Invariant:** no message contains a secret, not even one that was given in place of a file
 //! name.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -13,8 +13,8 @@ use std::time::Duration;
 use kontiki::{Certificates, Error, Pem, Secret, UserToken};
 use kontiki_client::ClientOptions;
 
-use super::file::{SettingList, SettingValue};
-use super::flags::{CredentialArgs, ServerArgs, SettingsFile};
+use super::file::{self, SettingsFile};
+use super::flags::{CredentialArgs, ServerArgs};
 use super::given::Sources;
 use super::path_setting;
 use crate::failure::Failure;
@@ -94,15 +94,11 @@ impl CredentialSources {
         file: &SettingsFile,
         path: &Path,
     ) -> Result<Self, Failure> {
-        let one = |flag, typed, line| file_name(flag, typed, line, path);
+        let one = |name| file_name(name, args.get(name), file.line(name), path);
         let own = Self {
-            certificate: one("etcd-cert-file", &args.etcd_cert_file, &file.etcd_cert_file)?,
-            key: one("etcd-key-file", &args.etcd_key_file, &file.etcd_key_file)?,
-            authorities: one(
-                "etcd-trusted-ca-file",
-                &args.etcd_trusted_ca_file,
-                &file.etcd_trusted_ca_file,
-            )?,
+            certificate: one("etcd_cert_file")?,
+            key: one("etcd_key_file")?,
+            authorities: one("etcd_trusted_ca_file")?,
             is_for_etcd: true,
             ..Self::default()
         };
@@ -115,7 +111,9 @@ impl CredentialSources {
         let list = ["ETCD_CLIENT_CRL_FILE", "ETCD_PEER_CRL_FILE"]
             .into_iter()
             .find(|name| variable(name).is_some());
-        if let Some(name) = list.filter(|_| args.etcd.is_some() || file.etcd.is_some()) {
+        if let Some(name) =
+            list.filter(|_| args.get("etcd").is_some() || file.line("etcd").is_some())
+        {
             return Err(Failure::config(format!(
                 "{name} is set, but revocation lists are not supported; remove the users of the \
                  revoked certificates, or trust a new authority, and unset it"
@@ -133,7 +131,7 @@ impl CredentialSources {
             .any(|file| file.is_some())
             || Credentials::VARIABLES.into_iter().any(|name| variable(name).is_some());
         let config = variable("KONTIKI_CONFIG").map(PathBuf::from).filter(|_| !is_given);
-        match config.map(|path| (SettingsFile::read(&path), path)) {
+        match config.map(|path| (file::read(&path), path)) {
             Some((Ok(file), path)) => Self::merge(args, &file, &path),
             Some((Err(failure), _)) => {
                 tracing::warn!(
@@ -147,20 +145,20 @@ impl CredentialSources {
     }
 
     fn merge(args: &CredentialArgs, file: &SettingsFile, path: &Path) -> Result<Self, Failure> {
-        let one = |flag: &str, typed: &Option<OsString>, line: &Option<SettingValue>| {
-            file_name(flag, typed, line, path)
+        let one = |name, typed: &Option<OsString>| {
+            file_name(name, typed.as_deref(), file.line(name), path)
         };
         let typed = Some(args.node_names.join(",")).filter(|names| !is_blank(names));
-        let names = typed.or(file.node_names.as_ref().map(SettingList::line)).unwrap_or_default();
+        let names = typed.or(file.line("node_names")).unwrap_or_default();
         // A variable overrides the settings file.
         let secret_in_file =
-            file.secret_file.clone().filter(|_| variable("KONTIKI_SECRET").is_none());
+            file.line("secret_file").filter(|_| variable("KONTIKI_SECRET").is_none());
         Ok(Self {
-            certificate: one("tls-cert", &args.tls_cert, &file.tls_cert)?,
-            key: one("tls-key", &args.tls_key, &file.tls_key)?,
-            authorities: one("tls-ca", &args.tls_ca, &file.tls_ca)?,
-            secret: one("secret-file", &args.secret_file, &secret_in_file)?,
-            token: one("token-file", &args.token_file, &None)?,
+            certificate: one("tls_cert", &args.tls_cert)?,
+            key: one("tls_key", &args.tls_key)?,
+            authorities: one("tls_ca", &args.tls_ca)?,
+            secret: file_name("secret_file", args.secret_file.as_deref(), secret_in_file, path)?,
+            token: one("token_file", &args.token_file)?,
             node_names: bare(&names)
                 .split(',')
                 .map(bare)
@@ -265,21 +263,19 @@ impl CredentialSources {
 
 /// Returns the file that a flag names, or otherwise a line of the settings file at `path`.
 fn file_name(
-    flag: &str,
-    typed: &Option<OsString>,
-    line: &Option<SettingValue>,
+    name: &str,
+    typed: Option<&OsStr>,
+    line: Option<String>,
     path: &Path,
 ) -> Result<Option<PathBuf>, Failure> {
-    let texts = [
-        typed.as_ref().map(|typed| typed.to_string_lossy().into_owned()),
-        line.clone().map(|SettingValue(line)| line),
-    ];
+    let texts = [typed.map(|typed| typed.display().to_string()), line.clone()];
     if texts.iter().flatten().any(|text| is_confidential(text) || text.contains("-----BEGIN")) {
+        let flag = name.replace('_', "-");
         return Err(Failure::config(format!(
             "--{flag} is given the content of a file; give its name"
         )));
     }
-    path_setting(typed.clone(), line.clone(), path)
+    path_setting(typed, line, path)
 }
 
 /// Reads a secret or token from its file, or otherwise from its variable.

@@ -134,7 +134,7 @@ mod tests {
     use proptest::test_runner::RngSeed;
 
     use super::*;
-    use crate::settings::flags::{ServerArgs, SettingsFile};
+    use crate::settings::{ServerArgs, SettingsFile};
 
     fn options(text: &str) -> Result<EtcdOptions, Failure> {
         let args = ServerArgs::default();

@@ -1,13 +1,15 @@
 //! The settings file: TOML, with the names of the flags. Values are written in the syntax of the
 //! flags, or as TOML numbers and lists.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use serde::de::{DeserializeOwned, MapAccess, SeqAccess, Visitor};
+use serde::de::{MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
+use super::flags::{Kind, SETTINGS};
 use crate::failure::Failure;
 use crate::text;
 use crate::text::secrets::{NOT_SHOWN, is_confidential, may_hold_credential};
@@ -23,8 +25,41 @@ pub struct Mention {
     pub is_empty: bool,
 }
 
+/// The contents of a settings file. An unknown name is an error, because a typo would otherwise
+/// silently leave a setting at its default.
+#[derive(Debug, Default)]
+pub struct SettingsFile {
+    pub values: BTreeMap<&'static str, SettingList>,
+    pub mentions: Vec<Mention>,
+}
+
+impl SettingsFile {
+    /// Reads the file that `--config` names, if it names one, and also returns its path.
+    pub(super) fn named(config: Option<&OsStr>) -> Result<(Self, PathBuf), Failure> {
+        let Some(config) = config.filter(|config| !config.is_empty()) else {
+            return Ok(Default::default());
+        };
+        let path = crate::paths::setting(config, Path::new("")).map_err(Failure::config)?;
+        Ok((read(&path)?, path))
+    }
+
+    /// Returns the value of a setting, in the syntax of its flag.
+    pub(super) fn line(&self, name: &str) -> Option<String> {
+        self.values.get(name).map(SettingList::line)
+    }
+}
+
+/// Lists the settings that a file may hold: those of `server`, and some global options.
+pub(super) fn known() -> impl Iterator<Item = (&'static str, Kind)> {
+    let own = SETTINGS.iter().map(|(name, kind, _)| (*name, *kind));
+    let global = ["tls_cert", "tls_key", "tls_ca", "secret_file", "log", "log_format"];
+    own.filter(|(name, _)| *name != "config")
+        .chain(global.map(|name| (name, Kind::One(""))))
+        .chain([("node_names", Kind::List(""))])
+}
+
 /// Reads a settings file, and lists the settings that it mentions.
-pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Result<(T, Vec<Mention>), Failure> {
+pub(super) fn read(path: &Path) -> Result<SettingsFile, Failure> {
     let shown = path.display();
     let bytes = crate::paths::read_small(path)
         .map_err(|error| Failure::file(format!("reading the settings {shown}"), &error))?;
@@ -73,7 +108,7 @@ pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Result<(T, Vec<Mention>)
         source: format!("{name} in {shown}"),
         is_empty: text::is_blank(&value.line()),
     };
-    Ok((file, all.into_iter().map(mention).collect()))
+    Ok(SettingsFile { mentions: all.into_iter().map(mention).collect(), ..file })
 }
 
 /// Whether the message of a parser quotes a line that may hold credentials for S3.
@@ -85,8 +120,7 @@ fn may_hold_s3_credentials(error: &str) -> bool {
 }
 
 /// A single value, in the syntax of its flag.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SettingValue(pub String);
+struct SettingValue(String);
 
 /// Several values, either joined as in a flag or as a list.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -104,12 +138,6 @@ impl SettingList {
             Self::Joined(line) => line.clone(),
             Self::Single(lines) => lines.join(","),
         }
-    }
-}
-
-impl From<SettingValue> for SettingList {
-    fn from(SettingValue(line): SettingValue) -> Self {
-        Self::Joined(line)
     }
 }
 
@@ -170,5 +198,50 @@ impl<'de> Deserialize<'de> for SettingValue {
                 Err(serde::de::Error::custom("one value is expected here, not several"))
             }
         }
+    }
+}
+
+/// The name of a known setting, which may be spelled with underscores or with dashes.
+#[derive(Deserialize)]
+#[serde(try_from = "String")]
+struct Name((&'static str, Kind));
+
+impl TryFrom<String> for Name {
+    type Error = String;
+
+    fn try_from(spelled: String) -> Result<Self, String> {
+        let spellings = |name: &str| BTreeSet::from([name.replace('_', "-"), name.to_owned()]);
+        let found = known().find(|(name, _)| spellings(name).contains(&spelled));
+        found.map(Self).ok_or_else(|| {
+            let all: Vec<_> = known().flat_map(|(name, _)| spellings(name)).collect();
+            format!("unknown field `{spelled}`, expected one of `{}`", all.join("`, `"))
+        })
+    }
+}
+
+impl<'de> Visitor<'de> for SettingsFile {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("settings")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut lines: A) -> Result<Self, A::Error> {
+        while let Some(Name((name, kind))) = lines.next_key()? {
+            let value = match kind {
+                Kind::List(_) | Kind::Repeated(_) => lines.next_value()?,
+                _ => SettingList::Joined(lines.next_value::<SettingValue>()?.0),
+            };
+            if self.values.insert(name, value).is_some() {
+                return Err(serde::de::Error::duplicate_field(name));
+            }
+        }
+        Ok(self)
+    }
+}
+
+impl<'de> Deserialize<'de> for SettingsFile {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Self::default())
     }
 }

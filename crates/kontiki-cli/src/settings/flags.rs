@@ -5,319 +5,255 @@
 //! A secret is never passed as the value of a flag, because process listings show flags.
 
 use std::ffi::{OsStr, OsString};
-use std::path::{Path, PathBuf};
 
 use clap::ValueHint::{DirPath, FilePath};
-use clap::{Arg, Args, ValueEnum};
-use serde::Deserialize;
+use clap::parser::ValueSource;
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, ValueEnum, value_parser};
 
-use super::file::{self, Mention, SettingList, SettingValue};
-use crate::failure::Failure;
+use self::Kind::{Dir, File, List, Location, One, Repeated, Switch};
 
-/// Declares `ServerArgs` and `SettingsFile` from one list of fields. `=>` gives a setting's type in
-/// the file, and `or` gives its spelling with dashes. Braces hold fields that only the file has,
-/// because their flags are global options.
-macro_rules! server_settings {
-    ($(
-        $(#[$($attribute:tt)*])*
-        pub $name:ident: $kind:ident $(<$inner:ident>)? $(=> $value:ident $(or $alias:tt)?)? $({ $($global:tt)* })?,
-    )*) => {
-        /// Flags of `server`. What is not given here, or empty, is taken from the environment, then
-        /// from the file of `--config`, then from the defaults.
-        #[derive(Debug, Default, Args)]
-        pub struct ServerArgs {
-            $($(#[$($attribute)*])* pub $name: $kind $(<$inner>)?,)*
-        }
+/// What a setting holds. The text is the name of its value in the help.
+#[derive(Clone, Copy)]
+pub(super) enum Kind {
+    One(&'static str),
+    /// Several values, which the settings file may give as a list.
+    List(&'static str),
+    /// A list whose flag may also be repeated.
+    Repeated(&'static str),
+    /// A boolean, which is true if the flag has no value.
+    Switch,
+    File,
+    Dir,
+    /// A directory or a URL.
+    Location,
+}
 
-        /// The contents of a settings file. An unknown name is an error, because a typo would
-        /// otherwise silently leave a setting at its default.
-        #[derive(Debug, Default, Deserialize)]
-        #[serde(deny_unknown_fields)]
-        pub struct SettingsFile {
-            $(
-                $($(#[serde(alias = $alias)])? pub $name: Option<$value>,)?
-                $($($global)*)?
-            )*
-            pub log: Option<SettingValue>,
-            #[serde(alias = "log-format")]
-            pub log_format: Option<SettingValue>,
-            #[serde(skip)]
-            pub mentions: Vec<Mention>,
-        }
-
-        /// Lists each setting's name, the value of its flag or variable, and its value in the file.
-        pub(super) fn texts(
-            args: &ServerArgs,
-            file: &SettingsFile,
-        ) -> Vec<(&'static str, String, Option<SettingList>)> {
-            vec![
-                $($((
-                    stringify!($name),
-                    joined(&args.$name),
-                    file.$name.clone().map(<$value>::into),
-                ),)?)*
-                ("log_format", String::new(), file.log_format.clone().map(SettingValue::into)),
-            ]
-        }
+/// Declares `SETTINGS`, with each doc comment as the help of its setting.
+macro_rules! settings {
+    ($($(#[doc = $help:literal])+ $name:ident: $kind:expr,)*) => {
+        /// The name, the kind and the help of each setting of `server`. Its flag, its variable and
+        /// its key in the settings file all derive from its name.
+        pub(super) const SETTINGS: &[(&str, Kind, &str)] =
+            &[$((stringify!($name), $kind, concat!($($help),+))),*];
     };
 }
 
-/// Combines the values of a repeated flag.
-fn joined<'a, T: AsRef<OsStr> + 'a>(values: impl IntoIterator<Item = &'a T>) -> String {
-    values.into_iter().map(|value| value.as_ref().to_string_lossy()).collect::<Vec<_>>().join(",")
-}
-
-trait Switch {
-    /// Makes a flag take a boolean value, which is true if it is left out.
-    fn switch(self) -> Self;
-}
-
-impl Switch for Arg {
-    fn switch(self) -> Self {
-        self.num_args(0..=1).default_missing_value("true").value_name("BOOL")
-    }
-}
-
-server_settings! {
+settings! {
     /// A TOML file with the settings below, named as the flags are: node_id = 1
-    #[arg(long, env = "KONTIKI_CONFIG", value_name = "FILE", value_hint = FilePath)]
-    pub config: Option<OsString>,
+    config: File,
     /// Data directory of this node; created if it does not exist
-    #[arg(long, env = "KONTIKI_DATA", value_name = "DIR", value_hint = DirPath)]
-    pub data: Option<OsString> => SettingValue,
+    data: Dir,
     /// Id of this node in --members, from 1 [default: the entry with this node's address]
-    #[arg(long, env = "KONTIKI_NODE_ID", value_name = "N")]
-    pub node_id: Option<String> => SettingValue or "node-id",
+    node_id: One("N"),
     /// Address to serve gRPC on, for clients and other nodes; with https:// it accepts only TLS
     /// [default: 127.0.0.1:7601]
-    #[arg(long, env = "KONTIKI_LISTEN", value_name = "ADDR")]
-    pub listen: Option<String> => SettingValue,
+    listen: One("ADDR"),
     /// Address at which others reach this node, if it differs from --listen
-    #[arg(long, env = "KONTIKI_ADVERTISE", value_name = "ADDR")]
-    pub advertise: Option<String> => SettingValue,
+    advertise: One("ADDR"),
     /// Address to serve /metrics, /livez, /readyz and the console on; with https:// it accepts only
     /// TLS [default: not served]
-    #[arg(long, env = "KONTIKI_HTTP", value_name = "ADDR")]
-    pub http: Option<String> => SettingValue,
+    http: One("ADDR"),
     /// More host names under which browsers reach the console of --http: NAME,NAME,...
     /// [default: IP addresses, localhost and the node's own names]
-    #[arg(long, env = "KONTIKI_CONSOLE_HOSTS", value_name = "NAMES")]
-    pub console_hosts: Vec<String> => SettingList or "console-hosts",
+    console_hosts: Repeated("NAMES"),
     /// Addresses to serve the etcd API on, such as 127.0.0.1:2379,10.0.0.1:2379; one with https://
     /// accepts only TLS [default: not served]
-    #[arg(long, env = "KONTIKI_ETCD", value_name = "ADDRS")]
-    pub etcd: Option<String> => SettingList,
+    etcd: List("ADDRS"),
     /// Addresses at which etcd clients reach this node
     /// [default: the first of --etcd that is not on loopback, or else its first]
-    #[arg(long, env = "KONTIKI_ETCD_ADVERTISE", value_name = "ADDRS")]
-    pub etcd_advertise: Option<String> => SettingList or "etcd-advertise",
+    etcd_advertise: List("ADDRS"),
     /// Namespace that holds the keys of etcd clients, created if it does not exist; the same on
     /// every node [default: etcd]
-    #[arg(long, env = "KONTIKI_ETCD_NAMESPACE", value_name = "NAME")]
-    pub etcd_namespace: Option<String> => SettingValue or "etcd-namespace",
+    etcd_namespace: One("NAME"),
     /// The etcd version that is reported to etcd clients [default: 3.5.33]
-    #[arg(long, env = "KONTIKI_ETCD_VERSION", value_name = "VERSION")]
-    pub etcd_version: Option<String> => SettingValue or "etcd-version",
+    etcd_version: One("VERSION"),
     /// Interval of progress notifications to idle etcd watchers; Kubernetes runs with 5s
     /// [default: 10m]
-    #[arg(long, env = "KONTIKI_ETCD_PROGRESS_EVERY", value_name = "TIME")]
-    pub etcd_progress_every: Option<String> => SettingValue or "etcd-progress-every",
+    etcd_progress_every: One("TIME"),
     /// Automatically compact etcd history older than this
     /// [default: only clients compact it, as in etcd]
-    #[arg(long, env = "KONTIKI_ETCD_COMPACT_AFTER", value_name = "TIME")]
-    pub etcd_compact_after: Option<String> => SettingValue or "etcd-compact-after",
+    etcd_compact_after: One("TIME"),
     /// Automatically compact all etcd history but this many revisions, every 5m; with
     /// --etcd-compact-after, history stays while either keeps it [default: 0, which is off]
-    #[arg(long, env = "KONTIKI_ETCD_KEEP_REVISIONS", value_name = "N")]
-    pub etcd_keep_revisions: Option<String> => SettingValue or "etcd-keep-revisions",
+    etcd_keep_revisions: One("N"),
     /// Maximum number of operations in an etcd transaction; more than 65536 counts as that
     /// [default: 128]
-    #[arg(long, env = "KONTIKI_ETCD_MAX_TXN_OPS", value_name = "N")]
-    pub etcd_max_txn_ops: Option<String> => SettingValue or "etcd-max-txn-ops",
+    etcd_max_txn_ops: One("N"),
     /// Maximum size of an etcd write request; more than 32MiB counts as that [default: 1.5MiB]
-    #[arg(long, env = "KONTIKI_ETCD_MAX_REQUEST_BYTES", value_name = "BYTES")]
-    pub etcd_max_request_bytes: Option<String> => SettingValue or "etcd-max-request-bytes",
+    etcd_max_request_bytes: One("BYTES"),
     /// Oldest TLS version that etcd clients may use, 1.2 or 1.3; all other ports require 1.3
     /// [default: 1.2]
-    #[arg(long, env = "KONTIKI_ETCD_TLS_MIN_VERSION", value_name = "VERSION")]
-    pub etcd_tls_min_version: Option<String> => SettingValue or "etcd-tls-min-version",
+    etcd_tls_min_version: One("VERSION"),
     /// Origins of the web pages that may call --etcd from a browser: URL,..., * or none
     /// [default: none]
-    #[arg(long, env = "KONTIKI_ETCD_CORS", value_name = "ORIGINS")]
-    pub etcd_cors: Option<String> => SettingList or "etcd-cors",
+    etcd_cors: List("ORIGINS"),
     /// Time after which the unused token of an etcd client expires [default: 5m]
-    #[arg(long, env = "KONTIKI_ETCD_TOKEN_TTL", value_name = "TIME")]
-    pub etcd_token_ttl: Option<String> => SettingValue or "etcd-token-ttl",
+    etcd_token_ttl: One("TIME"),
     /// Until `etcdctl auth enable`, give a token to every etcd client that sends a password,
     /// without checking it
-    #[arg(long, env = "KONTIKI_ETCD_ANY_PASSWORD", switch())]
-    pub etcd_any_password: Option<String> => SettingValue or "etcd-any-password",
+    etcd_any_password: Switch,
     /// Until `etcdctl auth enable`, let every client certificate of --tls-ca read and write all
     /// keys at --etcd, whatever its name; afterwards, accept no password without a certificate
-    #[arg(long, env = "KONTIKI_ETCD_ANY_CERTIFICATE", switch())]
-    pub etcd_any_certificate: Option<String> => SettingValue or "etcd-any-certificate",
+    etcd_any_certificate: Switch,
     /// Until `etcdctl auth enable`, let etcd clients without credentials make every call, even in a
     /// closed cluster
-    #[arg(long, env = "KONTIKI_ETCD_OPEN", switch())]
-    pub etcd_open: Option<String> => SettingValue or "etcd-open",
+    etcd_open: Switch,
     /// Certificate that etcd clients are shown, in PEM; reloaded when it changes
     /// [default: the node's]
-    #[arg(long, env = "KONTIKI_ETCD_CERT_FILE", value_name = "FILE", value_hint = FilePath)]
-    pub etcd_cert_file: Option<OsString> => SettingValue or "etcd-cert-file",
+    etcd_cert_file: File,
     /// Private key of --etcd-cert-file in PEM [default: in the same file]
-    #[arg(long, env = "KONTIKI_ETCD_KEY_FILE", value_name = "FILE", value_hint = FilePath)]
-    pub etcd_key_file: Option<OsString> => SettingValue or "etcd-key-file",
+    etcd_key_file: File,
     /// CAs from which every etcd client with TLS needs a certificate; until `etcdctl auth enable`,
     /// its holder may make every call
-    #[arg(long, env = "KONTIKI_ETCD_TRUSTED_CA_FILE", value_name = "FILE", value_hint = FilePath)]
-    pub etcd_trusted_ca_file: Option<OsString> => SettingValue or "etcd-trusted-ca-file",
+    etcd_trusted_ca_file: File,
     /// Take the common name of a certificate of --etcd-trusted-ca-file as the etcd user
-    #[arg(long, env = "KONTIKI_ETCD_CLIENT_CERT_AUTH", switch())]
-    pub etcd_client_cert_auth: Option<String> => SettingValue or "etcd-client-cert-auth",
+    etcd_client_cert_auth: Switch,
     /// Addresses that serve only etcd's metrics and health checks, without asking for a user
     /// [default: not served]
-    #[arg(long, env = "KONTIKI_ETCD_METRICS", value_name = "ADDRS")]
-    pub etcd_metrics: Option<String> => SettingList or "etcd-metrics",
+    etcd_metrics: List("ADDRS"),
     /// The nodes that create the cluster: HOST:PORT,... or 1=HOST:PORT,2=HOST:PORT,... The same on
     /// every node; one that is not listed joins them [default: this node alone]
-    #[arg(long, env = "KONTIKI_MEMBERS", value_name = "ADDRS")]
-    pub members: Vec<String> => SettingList,
+    members: Repeated("ADDRS"),
     /// Nodes of a running cluster, HOST:PORT,...: a node with an empty data directory joins it and
     /// is given an id. One that answers is enough
-    #[arg(long, env = "KONTIKI_JOIN", value_name = "ADDRS")]
-    pub join: Vec<String> => SettingList,
+    join: Repeated("ADDRS"),
     /// Failure domain of the node, such as a rack, or HOST@ZONE: replicas of a partition are placed
     /// in different zones where possible
-    #[arg(long, env = "KONTIKI_ZONE", value_name = "NAME")]
-    pub zone: Option<String> => SettingValue,
+    zone: One("NAME"),
     /// Zone whose nodes lead all partitions that have a healthy replica there; the same on every
     /// node [default: none]
-    #[arg(long, env = "KONTIKI_LEADER_ZONE", value_name = "NAME")]
-    pub leader_zone: Option<String> => SettingValue or "leader-zone",
+    leader_zone: One("NAME"),
     /// Always spread leaders evenly, instead of keeping them on one node until it is busy; the same
     /// on every node
-    #[arg(long, env = "KONTIKI_SPREAD_LEADERS", switch())]
-    pub spread_leaders: Option<String> => SettingValue or "spread-leaders",
+    spread_leaders: Switch,
     /// Replicas per partition of a new cluster, once it has enough nodes: 1, 3, 5 or 7, and the
     /// same on every node. `kontiki replicas set` changes it later [default: 3]
-    #[arg(long, env = "KONTIKI_REPLICAS", value_name = "N")]
-    pub replicas: Option<String> => SettingValue,
+    replicas: One("N"),
     /// How long a node may be unreachable before its replicas are rebuilt on other nodes; the same
     /// on every node [default: 10m]
-    #[arg(long, env = "KONTIKI_DEAD_AFTER", value_name = "TIME")]
-    pub dead_after: Option<String> => SettingValue or "dead-after",
+    dead_after: One("TIME"),
     /// Raft heartbeat interval, from 100ms to 300ms; election timeouts grow in proportion. Raise it
     /// for slow links between nodes; the same on every node [default: 100ms]
-    #[arg(long, env = "KONTIKI_HEARTBEAT", value_name = "TIME")]
-    pub heartbeat: Option<String> => SettingValue,
+    heartbeat: One("TIME"),
     /// How long old versions of a key stay readable, for snapshots and backups; the same on every
     /// node [default: 1h]
-    #[arg(long, env = "KONTIKI_RETENTION", value_name = "TIME")]
-    pub retention: Option<String> => SettingValue,
+    retention: One("TIME"),
     /// Maximum bytes per second of snapshots sent to other nodes; a quarter of it while clients
     /// write [default: 64MiB, or four times the rate of writes if that is more]
-    #[arg(long, env = "KONTIKI_SNAPSHOT_RATE", value_name = "BYTES")]
-    pub snapshot_rate: Option<String> => SettingValue or "snapshot-rate",
+    snapshot_rate: One("BYTES"),
     /// With less free disk space, writes that add data are refused
     /// [default: 128MiB plus the size of the data, but at most 2GiB or a quarter of the volume]
-    #[arg(long, env = "KONTIKI_DISK_RESERVE", value_name = "BYTES")]
-    pub disk_reserve: Option<String> => SettingValue or "disk-reserve",
+    disk_reserve: One("BYTES"),
     /// Memory budget, at least 128MiB: the sizes of caches, memtables and buffers derive from it
     /// [default: half of the cgroup's limit, or of the machine's memory]
-    #[arg(long, env = "KONTIKI_MEMORY", value_name = "BYTES")]
-    pub memory: Option<String> => SettingValue,
+    memory: One("BYTES"),
     /// Size of the storage engine's block cache [default: an eighth to a half of --memory]
-    #[arg(long, env = "KONTIKI_CACHE_SIZE", value_name = "BYTES")]
-    pub cache_size: Option<String> => SettingValue or "cache-size",
+    cache_size: One("BYTES"),
     /// Threads that flush and compact the storage engine's files
     /// [default: half of the cores, from 2 to 16]
-    #[arg(long, env = "KONTIKI_BACKGROUND_JOBS", value_name = "N")]
-    pub background_jobs: Option<String> => SettingValue or "background-jobs",
+    background_jobs: One("N"),
     /// Highest cluster level (cluster version) that this node agrees to: holds the level during an
     /// upgrade, so that a rollback stays possible [default: the newest that this program knows]
-    #[arg(long, env = "KONTIKI_LEVEL_MAX", value_name = "N")]
-    pub level_max: Option<String> => SettingValue or "level-max",
+    level_max: One("N"),
     /// Initial number of partitions of a new cluster, split evenly by the first two bytes of the
     /// key; they split further as data and load grow [default: 1]
-    #[arg(long, env = "KONTIKI_PARTITIONS", value_name = "N")]
-    pub partitions: Option<String> => SettingValue,
+    partitions: One("N"),
     /// Partition boundaries of a new cluster, instead of even ones: KEY,KEY,... in the encoding of
     /// --encoding
-    #[arg(long, env = "KONTIKI_BOUNDARIES", value_name = "KEYS")]
-    pub boundaries: Vec<String> => SettingList,
+    boundaries: Repeated("KEYS"),
     /// Name of the cluster, the same on every node; a data directory or cluster with another name
     /// is refused [default: the stored name, or kontiki for a new cluster]
-    #[arg(long, env = "KONTIKI_CLUSTER_NAME", value_name = "NAME")]
-    pub cluster_name: Option<String> => SettingValue or "cluster-name",
-    /// The global options for credentials.
-    #[arg(skip)]
-    pub credentials: CredentialArgs {
-        #[serde(alias = "tls-cert")]
-        pub tls_cert: Option<SettingValue>,
-        #[serde(alias = "tls-key")]
-        pub tls_key: Option<SettingValue>,
-        #[serde(alias = "tls-ca")]
-        pub tls_ca: Option<SettingValue>,
-        #[serde(alias = "node-names")]
-        pub node_names: Option<SettingList>,
-        #[serde(alias = "secret-file")]
-        pub secret_file: Option<SettingValue>,
-    },
+    cluster_name: One("NAME"),
     /// Let every caller do everything, even from other machines, until `access close`. With
     /// credentials, accept plaintext too
-    #[arg(long, env = "KONTIKI_INSECURE", switch())]
-    pub insecure: Option<String> => SettingValue,
+    insecure: Switch,
     /// Serve /metrics and the console without authentication, even to other machines and in a
     /// closed cluster
-    #[arg(long, env = "KONTIKI_HTTP_OPEN", switch())]
-    pub http_open: Option<String> => SettingValue or "http-open",
+    http_open: Switch,
     /// Refuse users once the node has been unable to confirm its access rules for this long
     /// [default: a disconnected node keeps its last known rules]
-    #[arg(long, env = "KONTIKI_RULES_MAX_AGE", value_name = "TIME")]
-    pub rules_max_age: Option<String> => SettingValue or "rules-max-age",
+    rules_max_age: One("TIME"),
     /// On SIGTERM, leave the cluster for good: wait up to this long for the node's replicas to move
     /// to other nodes, and then stop. For nodes whose data directory does not come back
     /// [default: the node stops, and stays a member]
-    #[arg(long, env = "KONTIKI_LEAVE_TIMEOUT", value_name = "TIME")]
-    pub leave_timeout: Option<String> => SettingValue or "leave-timeout",
+    leave_timeout: One("TIME"),
     /// A call that takes this long is logged with its stages, and listed by `kontiki slow`; off
     /// disables both [default: 250ms]
-    #[arg(long, env = "KONTIKI_SLOW_CALL", value_name = "TIME")]
-    pub slow_call: Option<String> => SettingValue or "slow-call",
+    slow_call: One("TIME"),
     /// Time within which the replicas of each partition are compared once in the background, at
     /// least 1s; off leaves only `kontiki check` [default: 7d]
-    #[arg(long, env = "KONTIKI_CHECK_PERIOD", value_name = "TIME")]
-    pub check_period: Option<String> => SettingValue or "check-period",
+    check_period: One("TIME"),
     /// OpenTelemetry collector to send traces to, without TLS, such as 127.0.0.1:4317; by
     /// OTLP/gRPC, or by OTLP/HTTP to port 4318 [default: that of the OTEL_ variables, or no traces]
-    #[arg(long, env = "KONTIKI_OTLP", value_name = "URL")]
-    pub otlp: Option<String> => SettingValue,
+    otlp: One("URL"),
     /// Share of the calls without a traceparent that are traced, from 0 to 1
     /// [default: that of the OTEL_ variables, or 0.01]
-    #[arg(long, env = "KONTIKI_TRACE_RATIO", value_name = "RATIO")]
-    pub trace_ratio: Option<String> => SettingValue or "trace-ratio",
+    trace_ratio: One("RATIO"),
     /// Where one elected node writes scheduled backups: a directory that all nodes share, or
     /// s3://BUCKET/PREFIX with the usual AWS_ variables; the same on every node
     /// [default: no scheduled backups]
-    #[arg(long, env = "KONTIKI_BACKUP_TO", value_name = "LOCATION", value_hint = DirPath)]
-    pub backup_to: Option<String> => SettingValue or "backup-to",
+    backup_to: Location,
     /// Interval of scheduled backups; they are incremental where possible, so keep it at half of
     /// --retention or less [default: 30m]
-    #[arg(long, env = "KONTIKI_BACKUP_EVERY", value_name = "TIME")]
-    pub backup_every: Option<String> => SettingValue or "backup-every",
+    backup_every: One("TIME"),
     /// Interval of scheduled full backups [default: 1d]
-    #[arg(long, env = "KONTIKI_BACKUP_FULL_EVERY", value_name = "TIME")]
-    pub backup_full_every: Option<String> => SettingValue or "backup-full-every",
+    backup_full_every: One("TIME"),
     /// Number of scheduled full backups that are kept with their incremental ones, or the period
     /// that stays restorable, such as 14d [default: 7d, and at least 7 full backups]
-    #[arg(long, env = "KONTIKI_BACKUP_KEEP", value_name = "N|TIME")]
-    pub backup_keep: Option<String> => SettingValue or "backup-keep",
+    backup_keep: One("N|TIME"),
+}
+
+/// Returns the flag of a setting, such as `--node-id` with the variable `KONTIKI_NODE_ID`.
+fn flag(&(name, kind, help): &(&'static str, Kind, &'static str)) -> Arg {
+    // clap needs static names, and a process builds its command only a few times.
+    let long: &str = name.replace('_', "-").leak();
+    let variable: &str = format!("KONTIKI_{}", name.to_uppercase()).leak();
+
+    let arg = Arg::new(name).long(long).env(variable).help(help.trim_start());
+    match kind {
+        One(value) | List(value) => arg.value_name(value),
+        Repeated(value) => arg.value_name(value).action(ArgAction::Append),
+        Switch => arg.value_name("BOOL").num_args(0..=1).default_missing_value("true"),
+        File => arg.value_name("FILE").value_hint(FilePath).value_parser(value_parser!(OsString)),
+        Dir => arg.value_name("DIR").value_hint(DirPath).value_parser(value_parser!(OsString)),
+        Location => arg.value_name("LOCATION").value_hint(DirPath),
+    }
+}
+
+/// Flags of `server`. What is not given here, or empty, is taken from the environment, then from
+/// the file of `--config`, then from the defaults.
+#[derive(Debug, Default, Args)]
+#[command(args = SETTINGS.iter().map(flag))]
+pub struct ServerArgs {
     #[command(flatten)]
     pub container: ContainerArgs,
-    /// The names of the settings whose values came from environment variables rather than from the
-    /// command line.
+    /// The global options for credentials.
+    #[arg(skip)]
+    pub credentials: CredentialArgs,
+    /// The value of each flag or variable that is given, after its name. Those of a repeated flag
+    /// are joined with commas.
+    #[arg(skip)]
+    pub values: Vec<(String, OsString)>,
+    /// The names of the values that came from variables rather than from the command line.
     #[arg(skip)]
     pub from_environment: Vec<String>,
+}
+
+impl ServerArgs {
+    /// Takes the values from the matches of the command `server`.
+    pub fn fill(&mut self, server: &Command, matches: &ArgMatches) {
+        for name in server.get_arguments().map(|arg| arg.get_id().as_str()) {
+            let Some(values) = matches.get_raw(name) else { continue };
+            self.values.push((name.to_owned(), Vec::from_iter(values).join(OsStr::new(","))));
+            if matches.value_source(name) == Some(ValueSource::EnvVariable) {
+                self.from_environment.push(name.to_owned());
+            }
+        }
+    }
+
+    pub(super) fn get(&self, name: &str) -> Option<&OsStr> {
+        self.values.iter().find(|(given, _)| given == name).map(|(_, value)| &**value)
+    }
 }
 
 /// The defaults of the image and the package, and the facts that a pod learns when it is scheduled.
@@ -344,23 +280,6 @@ pub struct ContainerArgs {
     /// Counts as --insecure until the node gets credentials; set by the Debian package
     #[arg(long, hide = true, env = "KONTIKI_WAS_OPEN")]
     pub(super) was_open: Option<String>,
-}
-
-impl SettingsFile {
-    /// Reads a file.
-    pub fn read(path: &Path) -> Result<Self, Failure> {
-        let (file, mentions): (Self, _) = file::read(path)?;
-        Ok(Self { mentions, ..file })
-    }
-
-    /// Reads the file that `--config` names, if it names one, and also returns its path.
-    pub(super) fn named(config: Option<&OsStr>) -> Result<(Self, PathBuf), Failure> {
-        let Some(config) = config.filter(|config| !config.is_empty()) else {
-            return Ok(Default::default());
-        };
-        let path = crate::paths::setting(config, Path::new("")).map_err(Failure::config)?;
-        Ok((Self::read(&path)?, path))
-    }
 }
 
 /// The credentials of a node or a client.
@@ -420,4 +339,14 @@ pub struct CredentialArgs {
 pub enum LogFormat {
     Text,
     Json,
+}
+
+#[cfg(test)]
+impl ServerArgs {
+    /// Gives a setting as its flag would.
+    pub fn with(mut self, name: &str, value: impl Into<OsString>) -> Self {
+        self.values.retain(|(given, _)| given != name);
+        self.values.push((name.to_owned(), value.into()));
+        self
+    }
 }

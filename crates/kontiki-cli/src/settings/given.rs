@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 
-use super::file::SettingList;
-use super::flags::{self, ServerArgs, SettingsFile};
+use super::file::{self, SettingList, SettingsFile};
+use super::flags::ServerArgs;
 use crate::failure::Failure;
 use crate::text::secrets::{NOT_SHOWN, may_hold_credential};
 use crate::text::{is_blank, lookalike};
@@ -57,7 +57,7 @@ impl Given {
         if may_hold_credential(&line) {
             return Failure::config(format!("{self} {NOT_SHOWN}"));
         }
-        let hint = lookalike(&line).map(|found| format!(" (it has {found})")).unwrap_or_default();
+        let hint = lookalike(&line).map_or_default(|found| format!(" (it has {found})"));
         Failure::config(format!("{self} is `{line}`: {why}{hint}"))
     }
 }
@@ -73,16 +73,18 @@ pub struct Sources<'a> {
 impl<'a> Sources<'a> {
     pub fn new(args: &ServerArgs, file: &SettingsFile, path: &'a Path) -> Self {
         let mut selected = BTreeMap::new();
-        for (name, typed, in_file) in flags::texts(args, file) {
+        for (name, _) in file::known() {
             let is_variable = args.from_environment.iter().any(|variable| variable == name);
             let source = if is_variable { Source::Environment } else { Source::Typed };
             let given =
                 |source, lines| Given { name, source, lines, file: path.display().to_string() };
 
-            let typed = given(source, SettingList::Joined(typed));
-            let in_file = in_file.map(|lines| given(Source::File, lines));
+            let typed =
+                args.get(name).map(|typed| SettingList::Joined(typed.display().to_string()));
+            let typed = typed.map(|lines| given(source, lines));
+            let in_file = file.values.get(name).map(|lines| given(Source::File, lines.clone()));
             let is_there = |given: &Given| !is_blank(&given.line());
-            selected.insert(name, Some(typed).filter(is_there).or(in_file.filter(is_there)));
+            selected.insert(name, typed.filter(is_there).or(in_file.filter(is_there)));
         }
         Self { file: path, given: selected }
     }

@@ -4,7 +4,8 @@
 use std::ffi::OsStr;
 
 use super::credentials::variable;
-use super::flags::{ServerArgs, SettingsFile};
+use super::file::SettingsFile;
+use super::flags::ServerArgs;
 use super::given::Sources;
 use crate::failure::Failure;
 use crate::values::addresses::{self, PORT};
@@ -25,12 +26,12 @@ impl LocalServer {
     pub fn find() -> Result<Self, Failure> {
         let (file, path) =
             SettingsFile::named(variable("KONTIKI_CONFIG").as_deref().map(OsStr::new))?;
-        let args = ServerArgs {
-            listen: variable("KONTIKI_LISTEN"),
-            advertise: variable("KONTIKI_ADVERTISE"),
-            from_environment: vec!["listen".to_owned(), "advertise".to_owned()],
-            ..ServerArgs::default()
+        let from_environment = vec!["listen".to_owned(), "advertise".to_owned()];
+        let given = |name: &String| {
+            Some((name.clone(), variable(&format!("KONTIKI_{}", name.to_uppercase()))?.into()))
         };
+        let values = from_environment.iter().filter_map(given).collect();
+        let args = ServerArgs { values, from_environment, ..ServerArgs::default() };
 
         let from = Sources::new(&args, &file, &path);
         let listen = from.read("listen", |typed| addresses::listened(typed, Some(PORT)))?;

@@ -10,13 +10,9 @@ fn merge(args: ServerArgs, text: &str) -> Result<ServerSettings, Failure> {
     ServerSettings::merge(args, file(text), Path::new("node.toml"), Encoding::Text)
 }
 
-fn typed(text: &str) -> Option<String> {
-    Some(text.to_owned())
-}
-
 #[test]
 fn what_is_typed_wins_over_the_file_and_the_file_over_the_default() {
-    let args = ServerArgs { listen: typed("0.0.0.0:1"), ..Default::default() };
+    let args = ServerArgs::default().with("listen", "0.0.0.0:1");
     let text = "data = \"d\"\n\
                 listen = \"0.0.0.0:2\"\n\
                 http = \"0.0.0.0:3\"\n\
@@ -234,40 +230,7 @@ const CASES: &[Case] = &[
 
 /// Builds the arguments that clap would produce for one flag.
 fn flag(name: &str, value: &str) -> ServerArgs {
-    let mut args = ServerArgs { data: Some("d".into()), ..Default::default() };
-    let value = value.to_owned();
-    let line = match name {
-        "members" => return ServerArgs { members: vec![value], ..args },
-        "join" => return ServerArgs { join: vec![value], ..args },
-        "boundaries" => return ServerArgs { boundaries: vec![value], ..args },
-        "node_id" => &mut args.node_id,
-        "listen" => &mut args.listen,
-        "advertise" => &mut args.advertise,
-        "http" => &mut args.http,
-        "partitions" => &mut args.partitions,
-        "replicas" => &mut args.replicas,
-        "dead_after" => &mut args.dead_after,
-        "heartbeat" => &mut args.heartbeat,
-        "retention" => &mut args.retention,
-        "snapshot_rate" => &mut args.snapshot_rate,
-        "disk_reserve" => &mut args.disk_reserve,
-        "memory" => &mut args.memory,
-        "cache_size" => &mut args.cache_size,
-        "background_jobs" => &mut args.background_jobs,
-        "level_max" => &mut args.level_max,
-        "slow_call" => &mut args.slow_call,
-        "check_period" => &mut args.check_period,
-        "otlp" => &mut args.otlp,
-        "trace_ratio" => &mut args.trace_ratio,
-        "zone" => &mut args.zone,
-        "leader_zone" => &mut args.leader_zone,
-        "spread_leaders" => &mut args.spread_leaders,
-        "cluster_name" => &mut args.cluster_name,
-        other => panic!("{other} is not in the table"),
-    };
-
-    *line = Some(value);
-    args
+    ServerArgs::default().with("data", "d").with(name, value)
 }
 
 #[test]
@@ -370,9 +333,8 @@ fn of_what_excludes_each_other_the_nearer_source_wins_as_a_whole() {
     let settings = merge(flag("join", "a:1"), "members = \"1=b:1\"").expect("merges");
     assert_eq!((settings.join.len(), settings.members.len()), (1, 0));
     let both = ServerArgs {
-        join: vec!["a:1".to_owned()],
         from_environment: vec!["join".to_owned()],
-        ..flag("members", "1=b:1")
+        ..flag("members", "1=b:1").with("join", "a:1")
     };
     assert_eq!(merge(both, "").expect("typed over the environment").join, Vec::<String>::new());
     for (args, text, words) in [
@@ -381,16 +343,8 @@ fn of_what_excludes_each_other_the_nearer_source_wins_as_a_whole() {
             "partitions = 2\nboundaries = [\"m\"]",
             ["partitions in node.toml", "boundaries in node.toml"],
         ),
-        (
-            ServerArgs { join: vec!["a:1".to_owned()], ..flag("members", "1=b:1") },
-            "",
-            ["--members", "--join"],
-        ),
-        (
-            ServerArgs { join: vec!["a:1".to_owned()], ..flag("node_id", "4") },
-            "",
-            ["--node-id", "leave it out"],
-        ),
+        (flag("members", "1=b:1").with("join", "a:1"), "", ["--members", "--join"]),
+        (flag("node_id", "4").with("join", "a:1"), "", ["--node-id", "leave it out"]),
     ] {
         let failure = merge(args, text).expect_err(words[0]);
         assert!(
@@ -479,10 +433,7 @@ fn a_file_is_read_from_where_it_lies_in_every_form_and_its_mistakes_name_it() {
     let path = folder.path().join("node.toml");
     let load = |bytes: &[u8]| {
         std::fs::write(&path, bytes).expect("writes");
-        ServerSettings::load(
-            ServerArgs { config: Some(path.clone().into()), ..Default::default() },
-            Encoding::Text,
-        )
+        ServerSettings::load(ServerArgs::default().with("config", &path), Encoding::Text)
     };
 
     let text = "data = \"here\"\r\n\
@@ -522,7 +473,7 @@ fn a_file_is_read_from_where_it_lies_in_every_form_and_its_mistakes_name_it() {
     assert!(load(b"data = \"\xe5\"").expect_err("Latin-1").message.contains("line 1 is not UTF-8"));
 
     std::fs::remove_file(&path).expect("removes");
-    let gone = ServerArgs { config: Some(path.clone().into()), ..Default::default() };
+    let gone = ServerArgs::default().with("config", &path);
     assert!(
         ServerSettings::load(gone, Encoding::Text).expect_err("gone").message.contains("node.toml")
     );

@@ -78,6 +78,18 @@ async fn splits_and_merges_say_what_is_so_and_can_be_repeated() {
 }
 
 #[tokio::test]
+async fn ranges_show_the_names_of_namespaces() {
+    let server = Server::start(&[], &[], Stdio::null()).await;
+    let said = async |line: &str| server.ok(&line.split(' ').collect::<Vec<_>>()).await;
+    said("namespace create sales").await;
+
+    for line in ["-n sales partition split --at m --at t", "partitions"] {
+        let table = said(line).await;
+        assert!(table.contains(r#"sales:"m" .. sales:"t""#), "{table}");
+    }
+}
+
+#[tokio::test]
 async fn settings_change_only_where_they_are_named() {
     let server = Server::start(&[], &[], Stdio::null()).await;
     let shown = server.ok(&["partition", "settings"]).await;

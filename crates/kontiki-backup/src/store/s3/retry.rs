@@ -6,7 +6,6 @@
 //! because each object has only one writer, who recognises its own earlier attempt.
 
 use std::error::Error;
-use std::fmt;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -53,7 +52,7 @@ pub(super) fn deadline(timeout: Duration) -> Duration {
     timeout.saturating_mul(5)
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Server {
     /// No attempt has shown yet that the endpoint may be right.
     Unknown,
@@ -63,16 +62,11 @@ enum Server {
     Down,
 }
 
+#[derive(Debug)]
 pub(super) struct Retrying {
     inner: HttpClient,
     timeout: Duration,
     server: Mutex<Server>,
-}
-
-impl fmt::Debug for Retrying {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Retrying")
-    }
 }
 
 impl Retrying {

@@ -23,10 +23,7 @@ fn keys_and_values_are_bytes_after_the_check() {
         (key, value),
         (Bytes::from_static(b"k"), Source::Given(Bytes::from_static(b"\x00\xff")))
     );
-    assert_eq!(
-        conditions,
-        [Condition::Version(Version(7)), Condition::Value(Bytes::from_static(b"\x01"))]
-    );
+    assert_eq!(conditions, WriteBatch::new().if_version("k", Version(7)).if_value("k", "\x01"));
 }
 
 #[test]
@@ -53,7 +50,7 @@ fn ranges_have_both_ends() {
         };
         assert_eq!(
             span,
-            KeySpan { start: Bytes::from(start.to_owned()), end: Bytes::from(end.to_owned()) },
+            KeyRange { start: Bytes::from(start.to_owned()), end: Bytes::from(end.to_owned()) },
             "{line}"
         );
     }

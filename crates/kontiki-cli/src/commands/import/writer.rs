@@ -19,9 +19,9 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::window::Admitted;
-use crate::commands::access::now_ms;
 use crate::commands::lines::InputRow;
 use crate::commands::table_guard::{ImportGuard, Precondition};
+use crate::values::wall_ms;
 
 /// The pause between two attempts, in addition to the client's own backoff.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -136,7 +136,7 @@ impl<'a> Namespace<'a> {
     fn puts(&self, rows: &[&Admitted]) -> WriteBatch {
         rows.iter().fold(WriteBatch::new(), |batch, Admitted { input, .. }| {
             let batch = if input.if_absent { batch.if_absent(&input.key) } else { batch };
-            let ttl_ms = input.ttl.map(|ttl| ttl.ttl_ms(now_ms()));
+            let ttl_ms = input.ttl.map(|ttl| ttl.ttl_ms(wall_ms()));
             SavedRow::new(input.key.clone(), input.value.clone(), ttl_ms).put(batch)
         })
     }

@@ -249,3 +249,8 @@ impl Caller {
         let _ = send(&mut self.0, answer).await;
     }
 }
+
+/// Asks the supervisor for the state of the nodes. Fails if the cluster does not run.
+pub async fn state(layout: &Layout) -> Result<State, Failure> {
+    Ok(ask(layout, Request::State).await?.1)
+}

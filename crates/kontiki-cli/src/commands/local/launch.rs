@@ -20,8 +20,9 @@ use super::options::{self, Options, ServerOptions};
 use super::{logs, members};
 use crate::args::local::{ClusterArgs, DEFAULT_DIR, NodeArgs};
 use crate::failure::Failure;
-use crate::log::say;
+use crate::log::{note, say};
 use crate::output::{Output, Stop};
+use crate::text::for_shell;
 
 /// How long nodes have to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -111,7 +112,7 @@ pub async fn ensure_supervisor(layout: &Layout) -> Result<bool, Failure> {
 
     loop {
         let has_exited = !matches!(child.try_wait(), Ok(None));
-        if control::is_supervised(layout) && control::ask(layout, Request::State).await.is_ok() {
+        if control::is_supervised(layout) && control::state(layout).await.is_ok() {
             return Ok(!has_exited);
         }
         if has_exited {
@@ -186,8 +187,8 @@ async fn await_etcd(layout: &Layout, node: u8, address: SocketAddr) {
         }
     };
     if timeout(ETCD_TIMEOUT, served).await.is_err() {
-        say(&format!(
-            "kontiki: warning: node {node} does not serve etcd's API; {} says why",
+        note(&format!(
+            "warning: node {node} does not serve etcd's API; {} says why",
             layout.log(node).display()
         ));
     }
@@ -204,7 +205,7 @@ async fn await_ready(layout: &Layout, node: u8, deadline: Instant) -> Result<Sta
     };
 
     loop {
-        let (_, state) = control::ask(layout, Request::State).await?;
+        let state = control::state(layout).await?;
         let own = state.running(node).ok_or_else(|| failed("ended before it served"))?;
         let is_ready = if own.is_paused { Ok(false) } else { probe(layout.http(node)).await };
 
@@ -232,7 +233,7 @@ async fn with_options<T>(
         return start.await;
     }
 
-    let (_, state) = control::ask(layout, Request::State).await?;
+    let state = control::state(layout).await?;
     let is_changed = |node: u8| {
         before.of(node).words != after.of(node).words || before.etcd(node) != after.etcd(node)
     };
@@ -262,7 +263,7 @@ async fn start_and_wait(
         members::readmit(layout, node).await?;
     }
 
-    let (_, before) = control::ask(layout, Request::State).await?;
+    let before = control::state(layout).await?;
     if before.running(node).is_some() {
         let unused = if program.is_some() { "; to change its program, stop it first" } else { "" };
         say(&format!("node {node} runs already, and is left as it is{unused}"));
@@ -297,8 +298,7 @@ pub async fn start_node(
     let id = if obstacle.is_none() { members::id_of(layout, node).await } else { None };
     let other_id = id
         .filter(|id| id.0 != u64::from(node))
-        .map(|id| format!("; the cluster calls it {id}"))
-        .unwrap_or_default();
+        .map_or_default(|id| format!("; the cluster calls it {id}"));
     let human = match &obstacle {
         None => format!("node {node} serves at {}{other_id}", layout.grpc(node)),
         Some(obstacle) => format!("node {node} runs, but cannot serve yet: {obstacle}"),
@@ -314,16 +314,14 @@ pub async fn add_node(
     timeout: Duration,
     output: Output,
 ) -> Result<(), Stop> {
-    control::ask(layout, Request::State).await?;
+    control::state(layout).await?;
     // With another node, the initial ones would try to join a cluster instead of creating it.
     members::connect(layout, timeout).await?.refresh_map().await?;
     let node = layout.add()?;
 
     let started = start_node(layout, node, launch, output).await;
     if started.is_err()
-        && control::ask(layout, Request::State)
-            .await
-            .is_ok_and(|(_, state)| state.running(node).is_none())
+        && control::state(layout).await.is_ok_and(|state| state.running(node).is_none())
     {
         layout.undo_add(node)?;
     }
@@ -339,7 +337,7 @@ pub async fn start_all(
 ) -> Result<State, Failure> {
     let Launch { program, options } = launch;
     let start = async {
-        let (_, before) = control::ask(layout, Request::State).await?;
+        let before = control::state(layout).await?;
         for one in before.nodes.iter().filter(|one| one.pid.is_none()) {
             control::ask(layout, Request::Start(one.node, program.clone())).await?;
         }
@@ -360,21 +358,14 @@ pub async fn start_all(
                 }
             }
         }
-        Ok(control::ask(layout, Request::State).await?.1)
+        control::state(layout).await
     };
     with_options(layout, |kept| kept.with_asked(asked, options), start).await
 }
 
-/// Quotes a path for a shell, if that is needed.
-fn quoted(path: &Path) -> String {
-    let text = path.to_string_lossy();
-    let is_plain = text.chars().all(|letter| letter.is_alphanumeric() || "/._-+:".contains(letter));
-    if is_plain { text.into_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
-}
-
 /// This program, as the user has typed it.
 fn typed_program() -> String {
-    quoted(Path::new(&std::env::args_os().next().unwrap_or_else(|| "kontiki".into())))
+    for_shell(&std::env::args_os().next().unwrap_or_else(|| "kontiki".into()).to_string_lossy())
 }
 
 /// Returns the command line up to the verb, as the user must type it to reach this cluster.
@@ -382,8 +373,11 @@ pub fn typed_command(layout: &Layout) -> String {
     std::env::var(WRAPPER_VARIABLE).unwrap_or_else(|_| {
         let is_default =
             std::path::absolute(DEFAULT_DIR).is_ok_and(|default| default == layout.dir);
-        let dir =
-            if is_default { String::new() } else { format!(" --dir {}", quoted(&layout.dir)) };
+        let dir = if is_default {
+            String::new()
+        } else {
+            format!(" --dir {}", for_shell(&layout.dir.to_string_lossy()))
+        };
         format!("{} local{dir}", typed_program())
     })
 }

@@ -19,8 +19,11 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
+use kontiki_backup::shared::unless_missing;
+
 use crate::args::local::ClusterArgs;
 use crate::failure::Failure;
+use crate::paths::remove;
 
 /// The numbers that nodes can have. Each has its own ports.
 pub const NUMBERS: RangeInclusive<u8> = 1..=9;
@@ -45,11 +48,8 @@ impl Layout {
     /// Reads the layout of the cluster in `dir`, if there is one.
     pub fn find(dir: &Path) -> Result<Option<Self>, Failure> {
         let path = dir.join(SETTINGS);
-        let text = match std::fs::read_to_string(&path) {
-            Ok(text) => text,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(Failure::file(format!("reading {}", path.display()), &error)),
-        };
+        let read = unless_missing(std::fs::read_to_string(&path));
+        let Some(text) = read.map_err(Failure::on_path("reading", &path))? else { return Ok(None) };
 
         let damaged = || {
             format!(
@@ -190,9 +190,7 @@ impl Layout {
             match File::create_new(&path) {
                 Ok(_) => return Ok(node),
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-                Err(error) => {
-                    return Err(Failure::file(format!("creating {}", path.display()), &error));
-                }
+                Err(error) => return Err(Failure::on_path("creating", &path)(error)),
             }
         }
         Err(Failure::refused(format!(
@@ -299,18 +297,6 @@ pub fn check_port(address: SocketAddr, node: u8, advice: &str) -> Result<(), Fai
         "port {}, which node {node} needs, {why}; {advice}",
         address.port()
     )))
-}
-
-/// Removes a file or a directory, if it exists.
-fn remove(path: &Path) -> Result<(), Failure> {
-    let removed =
-        if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) };
-    match removed {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(Failure::file(format!("removing {}", path.display()), &error))
-        }
-        _ => Ok(()),
-    }
 }
 
 #[cfg(test)]

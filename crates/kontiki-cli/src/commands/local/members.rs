@@ -12,7 +12,7 @@ use kontiki::{ErrorKind, NodeId};
 use kontiki_client::{Client, ClientOptions};
 use tokio::time::sleep;
 
-use super::control::{self, NodeState, Request};
+use super::control::{self, NodeState};
 use super::layout::Layout;
 use super::options::Options;
 use crate::failure::Failure;
@@ -74,7 +74,7 @@ pub async fn await_exclusion(layout: &Layout, node: u8) {
 
 /// Lets a node that has left the cluster join it again.
 pub async fn readmit(layout: &Layout, node: u8) -> Result<(), Failure> {
-    let (_, state) = control::ask(layout, Request::State).await?;
+    let state = control::state(layout).await?;
     if !state.nodes.iter().any(NodeState::takes_part) {
         return Err(Failure::refused(format!(
             "node {node} has left the cluster, and can return only after `up`"
@@ -114,7 +114,7 @@ pub async fn decommission(layout: &Layout, node: u8, timeout: Duration) -> Resul
         sleep(PROGRESS_EVERY).await;
 
         // An election is waited out, but not a cluster that was stopped.
-        control::ask(layout, Request::State).await?;
+        control::state(layout).await?;
         map = client.refresh_map().await.unwrap_or(map);
     }
     Ok(())

@@ -5,6 +5,7 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
+use kontiki_backup::shared::unless_missing;
 use serde::{Deserialize, Serialize};
 
 use super::layout::Layout;
@@ -12,7 +13,7 @@ use crate::args::LowArgs;
 use crate::args::local::ClusterArgs;
 use crate::args::low::Command;
 use crate::failure::Failure;
-use crate::log::say;
+use crate::log::note;
 use crate::settings::{CredentialSources, Credentials};
 
 /// The flags of `server` that the cluster sets itself, and what users can do instead.
@@ -53,11 +54,9 @@ impl Options {
                 path.display()
             ))
         };
-        match std::fs::read(&path) {
-            Ok(bytes) => serde_json::from_slice(&bytes).map_err(damaged),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
-            Err(error) => Err(Failure::file(format!("reading {}", path.display()), &error)),
-        }
+        let bytes =
+            unless_missing(std::fs::read(&path)).map_err(Failure::on_path("reading", &path))?;
+        bytes.map_or(Ok(Self::default()), |bytes| serde_json::from_slice(&bytes).map_err(damaged))
     }
 
     /// Keeps the options. The file is replaced in one step, because other commands may be reading
@@ -174,8 +173,8 @@ pub fn warn_of_variables() {
         .map(|name| format!("KONTIKI_{}", name.to_uppercase()))
         .collect();
     if !names.is_empty() {
-        say(&format!(
-            "kontiki: warning: the nodes ignore {}; give their options after `--`",
+        note(&format!(
+            "warning: the nodes ignore {}; give their options after `--`",
             names.join(", ")
         ));
     }

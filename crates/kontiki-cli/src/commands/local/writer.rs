@@ -67,7 +67,7 @@ impl Ledger {
 
     /// Returns the longest wait since the last call, including one that goes on.
     fn take_longest_wait(&mut self) -> Duration {
-        let current = self.waits_since.map(|since| since.elapsed()).unwrap_or_default();
+        let current = self.waits_since.map_or_default(|since| since.elapsed());
         std::mem::take(&mut self.longest_wait).max(current)
     }
 }

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::id_of;
 use crate::failure::{Exit, Failure};
-use crate::log::say;
+use crate::log::note;
 use crate::output::{Output, Stop};
 use crate::values::NodeName;
 
@@ -29,7 +29,7 @@ pub async fn can_stop(
             return Err(Failure { exit: Exit::NotFound, kind: "condition_failed", message }.into());
         }
         if last_said.as_ref() != Some(&message) {
-            say(&format!("kontiki: {message}; waiting"));
+            note(&format!("{message}; waiting"));
         }
         last_said = Some(message);
     }

@@ -292,7 +292,7 @@ fn piece_from(key: Bytes, held: &[SurvivingReplica], committed: &[&Descriptor]) 
     let sources = held
         .iter()
         .filter(|held| !held.is_damaged || source.is_some_and(|source| source.node == held.node));
-    let seen = partition.map(|partition| seen(partition, sources)).unwrap_or_default();
+    let seen = partition.map_or_default(|partition| seen(partition, sources));
     Piece {
         keys: KeyRange::new(key, Bytes::new()),
         partition: partition.cloned(),

@@ -6,10 +6,11 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use kontiki::error::Fault;
+use kontiki_backup::shared::unless_missing;
 use nix::errno::Errno;
 
 use crate::failure::Failure;
-use crate::log::say;
+use crate::log::note;
 
 /// The extension of RocksDB's immutable files, for which a hard link is as good as a copy.
 const UNCHANGING: &str = "sst";
@@ -32,27 +33,19 @@ pub fn lock(dir: &Path) -> Result<Option<File>, Failure> {
         )));
     }
     let lock = dir.join(LOCK);
-    match File::open(&lock) {
-        Ok(file) => match file.try_lock_shared() {
-            Ok(()) => Ok(Some(file)),
-            Err(TryLockError::WouldBlock) => Err(Failure::bad_file(format!(
-                "{} is in use by a node: stop it first",
-                dir.display()
-            ))),
-            Err(TryLockError::Error(error)) => {
-                Err(Failure::file(format!("locking {}", lock.display()), &error))
-            }
-        },
-        // There is no lock file if no node has locked the directory yet, or if the directory was
-        // copied without that file.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(Failure::file(format!("opening {}", lock.display()), &error)),
+    let opened = unless_missing(File::open(&lock)).map_err(Failure::on_path("opening", &lock))?;
+    match opened.as_ref().map(File::try_lock_shared) {
+        Some(Err(TryLockError::WouldBlock)) => {
+            Err(Failure::bad_file(format!("{} is in use by a node: stop it first", dir.display())))
+        }
+        Some(Err(TryLockError::Error(error))) => Err(Failure::on_path("locking", &lock)(error)),
+        _ => Ok(opened),
     }
 }
 
 /// Copies a folder with all that it holds.
 pub fn folder(from: &Path, to: &Path) -> Result<(), Failure> {
-    fs::create_dir_all(to).map_err(|error| failed(to, &error))?;
+    fs::create_dir_all(to).map_err(failed(to))?;
     for entry in entries(from)? {
         let path = entry.path();
         let copied = to.join(entry.file_name());
@@ -64,7 +57,7 @@ pub fn folder(from: &Path, to: &Path) -> Result<(), Failure> {
         let linked = path.extension().is_some_and(|extension| extension == UNCHANGING)
             && fs::hard_link(&path, &copied).is_ok();
         if !linked {
-            fs::copy(&path, &copied).map_err(|error| failed(&path, &error))?;
+            fs::copy(&path, &copied).map_err(failed(&path))?;
         }
     }
     Ok(())
@@ -73,15 +66,14 @@ pub fn folder(from: &Path, to: &Path) -> Result<(), Failure> {
 /// Copies the files of a folder, without its subfolders, as far as the disk can read them. A
 /// missing folder counts as empty.
 pub fn files_around_errors(from: &Path, to: &Path) -> Result<(), Failure> {
-    fs::create_dir_all(to).map_err(|error| failed(to, &error))?;
+    fs::create_dir_all(to).map_err(failed(to))?;
     if !from.is_dir() {
         return Ok(());
     }
 
     for entry in entries(from)?.iter().filter(|entry| entry.path().is_file()) {
         let bytes = read_around_errors(&entry.path())?;
-        fs::write(to.join(entry.file_name()), bytes)
-            .map_err(|error| failed(&entry.path(), &error))?;
+        fs::write(to.join(entry.file_name()), bytes).map_err(failed(&entry.path()))?;
     }
     Ok(())
 }
@@ -102,7 +94,7 @@ pub fn read_around_errors(path: &Path) -> Result<Vec<u8>, Failure> {
                 read => read?,
             }
         }
-        say(&format!("kontiki: the disk cannot read {bad_pages} pages of {}", path.display()));
+        note(&format!("the disk cannot read {bad_pages} pages of {}", path.display()));
         Ok(bytes)
     };
 
@@ -111,32 +103,24 @@ pub fn read_around_errors(path: &Path) -> Result<Vec<u8>, Failure> {
     read.map_err(Failure::on_path("reading", path))
 }
 
-/// Removes a copy, if it exists.
-pub fn remove(copied: &Path) -> Result<(), Failure> {
-    match fs::remove_dir_all(copied) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(Failure::file(format!("removing {}", copied.display()), &error))
-        }
-        _ => Ok(()),
-    }
-}
-
 /// Lists the entries of a folder that belong in a copy.
 fn entries(from: &Path) -> Result<Vec<DirEntry>, Failure> {
     let listed = fs::read_dir(from).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    let mut entries = listed.map_err(|error| failed(from, &error))?;
+    let mut entries = listed.map_err(failed(from))?;
     entries.retain(|entry| {
         [LEAVING, LOCK, LOST_AND_FOUND].iter().all(|name| entry.file_name() != *name)
     });
     Ok(entries)
 }
 
-fn failed(what: &Path, error: &io::Error) -> Failure {
-    let failure = Failure::file(format!("copying {}", what.display()), error);
-    if Fault::is_out_of_space(error) {
-        return failure.with_advice(
+fn failed(what: &Path) -> impl Fn(io::Error) -> Failure {
+    move |error| {
+        let failure = Failure::file(format!("copying {}", what.display()), &error);
+        if Fault::is_out_of_space(&error) {
+            return failure.with_advice(
             "recovering needs room for a copy of the raft logs and for the new data: free space",
         );
+        }
+        failure
     }
-    failure
 }

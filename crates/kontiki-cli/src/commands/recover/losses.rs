@@ -9,7 +9,7 @@ use kontiki::admin::{KeyRange, NamespaceId, key};
 use serde_json::{Value, json};
 
 use super::survey::Survey;
-use crate::commands::cluster::show_key;
+use crate::commands::cluster::{show_key, user_bound};
 use crate::encoding::Encoding;
 use crate::output;
 
@@ -29,14 +29,12 @@ pub struct Loss {
 impl Loss {
     /// Returns the first user key, or `None` at the start of the namespace.
     fn first(&self) -> Option<&[u8]> {
-        key::split_internal(&self.keys.start).map(|(_, user)| user).filter(|user| !user.is_empty())
+        Some(user_bound(&self.keys.start)).filter(|user| !user.is_empty())
     }
 
     /// Returns a user key that no affected key lies after, or `None` at the end of the namespace.
     fn last(&self) -> Option<&[u8]> {
-        let end = key::split_internal(&self.keys.end)
-            .map(|(_, user)| user)
-            .filter(|user| !user.is_empty())?;
+        let end = Some(user_bound(&self.keys.end)).filter(|user| !user.is_empty())?;
         Some(end.strip_suffix(&[0]).unwrap_or(end))
     }
 }

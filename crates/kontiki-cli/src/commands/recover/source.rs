@@ -9,7 +9,8 @@ use kontiki::env::Env;
 use super::copy;
 use super::tables::Tables;
 use crate::failure::Failure;
-use crate::log::say;
+use crate::log::note;
+use crate::paths;
 
 /// The folder of a data directory that holds the engine's files.
 const ENGINE: &str = "data";
@@ -31,7 +32,7 @@ pub fn open(from: &Path, copied: &Path) -> Result<(Survivor, Option<Salvaged>), 
     };
     // The advice in the message is for a node that meets the damage.
     let cause = damage.message.split("; ").next().unwrap_or_default();
-    say(&format!("kontiki: {cause}; looking for what is readable in {}", from.display()));
+    note(&format!("{cause}; looking for what is readable in {}", from.display()));
 
     let (survivor, salvaged) = salvage(from, copied).map_err(|failure| {
         let advice = "cannot be read: leave it out to continue without it, if others are left";
@@ -50,7 +51,7 @@ fn open_sound(from: &Path, copied: &Path) -> Result<Survivor, Failure> {
 fn salvage(from: &Path, copied: &Path) -> Result<(Survivor, Salvaged), Failure> {
     // Start over, because opening the first copy may have changed it.
     let damaged = copied.join("damaged");
-    copy::remove(copied)?;
+    paths::remove(copied)?;
     copy::files_around_errors(from, copied)?;
     // The damaged log is opened as part of a data directory, which needs its IDENTITY.
     copy::files_around_errors(copied, &damaged)?;
@@ -64,6 +65,6 @@ fn salvage(from: &Path, copied: &Path) -> Result<(Survivor, Salvaged), Failure> 
         &mut tables.records(),
         &tables.gaps,
     )?;
-    copy::remove(&damaged)?;
+    paths::remove(&damaged)?;
     Ok(salvaged)
 }

@@ -24,7 +24,7 @@ use kontiki_client::rpc::pinned::Revision;
 use super::choice::{self, Piece, SurvivingReplica};
 use super::source;
 use crate::failure::Failure;
-use crate::log::say;
+use crate::log::note;
 
 /// Everything that was found in the surviving directories.
 pub struct Survey {
@@ -119,7 +119,7 @@ impl Survey {
                         self.decisions.extend(replayed.decisions());
                     }
                     let mut held = SurvivingReplica::new(node, found);
-                    note(&mut held, &replayed);
+                    catch_up(&mut held, &replayed);
                     held.is_damaged |=
                         self.affected_on(node).iter().any(|keys| keys.overlaps(&held.now.range));
                     held.committed = is_committed.then(|| held.now.clone());
@@ -127,7 +127,7 @@ impl Survey {
                 }
                 Err(error) => {
                     let told = format!("the replica on {node} cannot be read: {error}");
-                    say(&format!("kontiki: {partition}: {told}"));
+                    note(&format!("{partition}: {told}"));
                     self.broken.entry(partition).or_default().insert(node, told);
                 }
             }
@@ -159,7 +159,7 @@ impl Survey {
         };
         let is_void = |right, seal| choice::is_given_up(&self.held, node, right, seal);
         let replayed = self.survivors[&node].replay_unless(partition, is_void)?;
-        note(&mut self.held[at], &replayed);
+        catch_up(&mut self.held[at], &replayed);
         self.look(node, false)
     }
 
@@ -169,13 +169,15 @@ impl Survey {
         let Some(system) =
             choice::newest_log(self.held.iter().filter(|held| held.now.id == PartitionId::SYSTEM))
         else {
-            say("kontiki: no replica of the system partition is left: partitions without a \
-                 surviving replica cannot be listed");
+            note(
+                "no replica of the system partition is left: partitions without a \
+                 surviving replica cannot be listed",
+            );
             return Ok(Vec::new());
         };
         if system.is_damaged {
-            say(
-                "kontiki: the system partition is damaged: check the split keys and the limits of \
+            note(
+                "the system partition is damaged: check the split keys and the limits of \
                  partitions afterwards",
             );
         }
@@ -216,9 +218,7 @@ impl Survey {
         let (read, unread): (Vec<_>, Vec<_>) =
             self.survivors.values().map(Survivor::policy).partition(Result::is_ok);
         for error in unread.iter().filter_map(|rules| rules.as_ref().err()) {
-            say(&format!(
-                "kontiki: users, grants or the names of namespaces may be missing: {error}"
-            ));
+            note(&format!("users, grants or the names of namespaces may be missing: {error}"));
         }
         let stored =
             read.into_iter().flatten().filter(|policy| *policy.rules() != Rules::default());
@@ -298,7 +298,7 @@ impl Survey {
     }
 }
 
-fn note(held: &mut SurvivingReplica, replayed: &Replayed) {
+fn catch_up(held: &mut SurvivingReplica, replayed: &Replayed) {
     held.now = replayed.descriptor();
     held.applied_index = replayed.applied_index();
     held.seal = replayed.seal();
@@ -330,8 +330,8 @@ fn open(
                     "{lost}; leave it out, or recover from it alone"
                 )));
             }
-            say(&format!(
-                "kontiki: {lost}; the new cluster is named `{}` unless you give --cluster-name",
+            note(&format!(
+                "{lost}; the new cluster is named `{}` unless you give --cluster-name",
                 identity.cluster_name
             ));
         }

@@ -22,6 +22,8 @@ use std::io;
 use std::ops::RangeInclusive;
 use std::path::Path;
 
+use kontiki_backup::shared::names;
+
 use self::manifest::Manifest;
 use self::merge::Merge;
 use self::table::Table;
@@ -72,18 +74,8 @@ impl Tables {
 
     /// Returns the newest readable record of each key that is not deleted, in key order.
     pub fn records(&self) -> impl Iterator<Item = io::Result<(Vec<u8>, Vec<u8>)>> {
-        Merge::new(&self.tables)
-    }
-}
-
-/// Lists a folder. A missing one is empty.
-fn names(folder: &Path) -> io::Result<Vec<String>> {
-    match std::fs::read_dir(folder) {
-        Ok(entries) => {
-            entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        Err(error) => Err(error),
+        let mut merge = Merge::new(&self.tables);
+        std::iter::from_fn(move || merge.next_live().transpose())
     }
 }
 

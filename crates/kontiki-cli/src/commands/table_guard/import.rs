@@ -25,7 +25,7 @@ use crate::args::Import;
 use crate::commands::lines::{InputRow, Lines};
 use crate::encoding::Encoding;
 use crate::failure::Failure;
-use crate::log::say;
+use crate::log::note;
 
 /// What the record of a row's table must be when the row is written.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -204,8 +204,8 @@ impl ImportGuard {
         let mut rows = self.client.scan(ScanOptions::prefix(format!("{name}/.rows/")).keys_only());
         while let Some(row) = rows.try_next().await? {
             if !imported.contains(&hash(&row.key)) {
-                say(&format!(
-                    "kontiki: the table `{}` has other rows too, so it stays plain, and lookups \
+                note(&format!(
+                    "the table `{}` has other rows too, so it stays plain, and lookups \
                      will fail until the application calls `Table::upgrade`",
                     key::escape(name.as_bytes())
                 ));

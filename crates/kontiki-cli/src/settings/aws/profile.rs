@@ -67,7 +67,7 @@ impl Profile {
         };
         profile.own = merged("profile", named.as_ref().map_or("default", |(_, name)| name));
         profile.services =
-            profile.own.get("services").map(|name| merged("services", name)).unwrap_or_default();
+            profile.own.get("services").map_or_default(|name| merged("services", name));
 
         match named {
             Some((by, name)) if profile.own.is_empty() && name != "default" => {

@@ -1,27 +1,27 @@
 //! Decodes the numbers and byte strings of RocksDB's files. Every method returns `None` if the
 //! input ends too early.
 
+use bytes::Buf as _;
+
 /// The bytes that have not been read yet.
 #[derive(Clone, Copy)]
 pub struct Input<'a>(pub &'a [u8]);
 
 impl<'a> Input<'a> {
     pub fn take(&mut self, count: usize) -> Option<&'a [u8]> {
-        let (taken, rest) = self.0.split_at_checked(count)?;
-        self.0 = rest;
-        Some(taken)
+        self.0.split_off(..count)
     }
 
     pub fn u8(&mut self) -> Option<u8> {
-        self.take(1)?.first().copied()
+        self.0.try_get_u8().ok()
     }
 
     pub fn u16(&mut self) -> Option<u16> {
-        self.take(2)?.try_into().ok().map(u16::from_le_bytes)
+        self.0.try_get_u16_le().ok()
     }
 
     pub fn u32(&mut self) -> Option<u32> {
-        self.take(4)?.try_into().ok().map(u32::from_le_bytes)
+        self.0.try_get_u32_le().ok()
     }
 
     pub fn varint(&mut self) -> Option<u64> {

@@ -5,34 +5,15 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io;
 
-use super::table::{RangeTombstone, Record, Table};
-
-/// The position in one table.
-struct Cursor<'a> {
-    table: &'a Table,
-    next_block: usize,
-    records: std::vec::IntoIter<Record>,
-}
-
-impl Cursor<'_> {
-    fn next(&mut self) -> io::Result<Option<Record>> {
-        loop {
-            if let Some(record) = self.records.next() {
-                return Ok(Some(record));
-            }
-            let Some(records) = self.table.read(self.next_block)? else { return Ok(None) };
-            self.records = records.into_iter();
-            self.next_block += 1;
-        }
-    }
-}
+use super::table::{RangeTombstone, Record, Records, Table};
 
 /// A record's place in the merge: its key, its sequence number, and the index of its table.
 type Rank = (Vec<u8>, Reverse<u64>, Reverse<usize>);
 
 /// The keys and values of several tables, in key order.
 pub struct Merge<'a> {
-    cursors: Vec<Cursor<'a>>,
+    /// The remaining records of each table.
+    cursors: Vec<Records<'a>>,
     /// The next record of each cursor that is not in `due`.
     heads: BTreeMap<Rank, Option<Vec<u8>>>,
     /// The cursors that must be advanced.
@@ -47,10 +28,7 @@ pub struct Merge<'a> {
 impl<'a> Merge<'a> {
     /// Starts a merge of tables that are ordered by their numbers.
     pub fn new(tables: &'a [Table]) -> Self {
-        let cursors = tables
-            .iter()
-            .map(|table| Cursor { table, next_block: 0, records: Vec::new().into_iter() })
-            .collect();
+        let cursors = tables.iter().map(Table::records).collect();
         let mut ahead: Vec<&RangeTombstone> =
             tables.iter().flat_map(|table| &table.tombstones).collect();
         ahead.sort_by(|one, other| other.keys.start.cmp(&one.keys.start));
@@ -64,10 +42,13 @@ impl<'a> Merge<'a> {
         }
     }
 
-    fn next_live(&mut self) -> io::Result<Option<(Vec<u8>, Vec<u8>)>> {
+    /// Returns the next key that has a value, with that value.
+    pub fn next_live(&mut self) -> io::Result<Option<(Vec<u8>, Vec<u8>)>> {
         loop {
             while let Some(index) = self.due.pop() {
-                if let Some(Record { key, sequence, value }) = self.cursors[index].next()? {
+                if let Some(Record { key, sequence, value }) =
+                    self.cursors[index].next().transpose()?
+                {
                     self.heads.insert((key, Reverse(sequence), Reverse(index)), value);
                 }
             }
@@ -97,13 +78,5 @@ impl<'a> Merge<'a> {
         }
         self.open.retain(|tombstone| key < tombstone.keys.end.as_slice());
         self.open.iter().any(|tombstone| tombstone.sequence > sequence)
-    }
-}
-
-impl Iterator for Merge<'_> {
-    type Item = io::Result<(Vec<u8>, Vec<u8>)>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        self.next_live().transpose()
     }
 }

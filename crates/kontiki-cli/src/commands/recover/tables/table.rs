@@ -100,9 +100,15 @@ impl Table {
         (first <= last).then(|| first.clone()..=last.clone())
     }
 
-    /// Reads the intact data block with this number. Returns `None` after the last one.
-    pub fn read(&self, number: usize) -> io::Result<Option<Vec<Record>>> {
-        let Some(position) = self.blocks.get(number) else { return Ok(None) };
+    /// Reads the records of the intact data blocks, one block at a time.
+    pub fn records(&self) -> Records<'_> {
+        Box::new(self.blocks.iter().flat_map(|position| match self.read(position) {
+            Ok(records) => records.into_iter().map(Ok).collect(),
+            Err(error) => vec![Err(error)],
+        }))
+    }
+
+    fn read(&self, position: &Range<usize>) -> io::Result<Vec<Record>> {
         let failed = |why: &dyn std::fmt::Display| {
             format!("{} at byte {}: {why}", self.path.display(), position.start)
         };
@@ -120,7 +126,6 @@ impl Table {
             block.entries()?.iter().map(|(key, value)| self.record(key, value)).collect()
         });
         records
-            .map(Some)
             .ok_or_else(|| io::Error::other(failed(&"the disk returns different bytes each time")))
     }
 
@@ -228,3 +233,6 @@ fn blocks<'a>(
         Some((offset, block))
     })
 }
+
+/// The records of a table, in the order of their keys.
+pub type Records<'a> = Box<dyn Iterator<Item = io::Result<Record>> + 'a>;
