@@ -11,6 +11,7 @@ use kontiki_types::access::Need;
 use kontiki_types::{Reject, encoding, limits};
 use tonic::Status;
 
+use super::failure::Failure;
 use super::table::{Call, Method};
 use super::{client_failed, failed, space_of};
 
@@ -26,22 +27,22 @@ pub(super) const METHODS: &[Method] = &[
     Method::new("Access/ChangeLogins", Need::Admin, |call| call.unary(change_logins)),
 ];
 
-async fn users(call: Call, asked: v1::UsersRequest) -> Result<v1::UsersResponse, Status> {
+async fn users(call: Call, asked: v1::UsersRequest) -> Result<v1::UsersResponse, Failure> {
     Ok(call.ask(GetUsers { with_users: !asked.without_users }, asked.local_only).await?.into())
 }
 
 async fn change(
     call: Call,
     asked: v1::ChangeAccessRequest,
-) -> Result<v1::ChangeAccessResponse, Status> {
+) -> Result<v1::ChangeAccessResponse, Failure> {
     let after = asked.after_version;
-    let change = asked.try_into().map_err(failed)?;
+    let change = asked.try_into()?;
     if let Some(after) = after {
         let version = call.here(ChangeAccess { change, after }).await?;
         return Ok(v1::ChangeAccessResponse { version, unconfirmed_node_ids: Vec::new() });
     }
 
-    let changed = call.client().change_access(change).await.map_err(client_failed)?;
+    let changed = call.client().change_access(change).await?;
     let unconfirmed_node_ids = changed.unconfirmed.iter().map(|node| node.0).collect();
     Ok(v1::ChangeAccessResponse { version: changed.version, unconfirmed_node_ids })
 }
@@ -49,7 +50,7 @@ async fn change(
 async fn await_rules(
     call: Call,
     asked: v1::AwaitRulesRequest,
-) -> Result<v1::AwaitRulesResponse, Status> {
+) -> Result<v1::AwaitRulesResponse, Failure> {
     call.here(AwaitRules { version: asked.version }).await?;
     Ok(v1::AwaitRulesResponse {})
 }
@@ -57,29 +58,29 @@ async fn await_rules(
 async fn check_write(
     call: Call,
     mut asked: v1::CheckWriteRequest,
-) -> Result<v1::CheckWriteResponse, Status> {
-    let space = space_of(&call.local, &mut asked).map_err(failed)?;
+) -> Result<v1::CheckWriteResponse, Failure> {
+    let space = space_of(&call.local, &mut asked)?;
     let range = space.range(&asked.start, &asked.end);
-    limits::check_range(&range).map_err(failed)?;
+    limits::check_range(&range)?;
     call.here(CheckWrite { range }).await?;
     Ok(v1::CheckWriteResponse {})
 }
 
-async fn refusals(call: Call, _: v1::RefusalsRequest) -> Result<v1::RefusalsResponse, Status> {
+async fn refusals(call: Call, _: v1::RefusalsRequest) -> Result<v1::RefusalsResponse, Failure> {
     Ok(call.here(GetRefusals).await?.into())
 }
 
 async fn revoked_keys(
     call: Call,
     asked: v1::RevokedKeysRequest,
-) -> Result<v1::RevokedKeysResponse, Status> {
+) -> Result<v1::RevokedKeysResponse, Failure> {
     Ok(call.ask(GetRevokedKeys, asked.local_only).await?.into())
 }
 
 async fn audit(
     call: Call,
     asked: v1::AuditRequest,
-) -> Result<BoxStream<'static, Result<v1::AuditResponse, Status>>, Status> {
+) -> Result<BoxStream<'static, Result<v1::AuditResponse, Status>>, Failure> {
     let v1::AuditRequest { after, follow, local_only } = asked;
     let rows = if local_only {
         call.here(ReadAudit { after, follow }).await?.map_err(failed).boxed()
@@ -89,7 +90,7 @@ async fn audit(
     Ok(rows.map_ok(Into::into).boxed())
 }
 
-async fn logins(call: Call, _: v1::LoginsRequest) -> Result<v1::LoginsResponse, Status> {
+async fn logins(call: Call, _: v1::LoginsRequest) -> Result<v1::LoginsResponse, Failure> {
     let logins = call.here(GetLogins).await?;
     Ok(v1::LoginsResponse { logins: encoding::encode(&logins).into() })
 }
@@ -97,10 +98,10 @@ async fn logins(call: Call, _: v1::LoginsRequest) -> Result<v1::LoginsResponse, 
 async fn change_logins(
     call: Call,
     asked: v1::ChangeLoginsRequest,
-) -> Result<v1::ChangeAccessResponse, Status> {
+) -> Result<v1::ChangeAccessResponse, Failure> {
     let change = encoding::decode(&asked.change).map_err(|error| {
         let why = format!("the change cannot be read: {error}; use etcd's Auth service");
-        failed(Reject::invalid(why))
+        Reject::invalid(why)
     })?;
     let version = call.here(ChangeLogins { change, after: asked.after_version }).await?;
     Ok(v1::ChangeAccessResponse { version, unconfirmed_node_ids: Vec::new() })

@@ -9,8 +9,8 @@ use kontiki_types::access::Need;
 use kontiki_types::{NodeId, PartitionId, Reject, ReplicaId, address};
 use tonic::{Response, Status};
 
+use super::failure::Failure;
 use super::table::{Call, Method};
-use super::{client_failed, failed};
 use crate::state;
 
 pub(super) const METHODS: &[Method] = &[
@@ -31,9 +31,9 @@ pub(super) const METHODS: &[Method] = &[
 async fn partitions(
     call: Call,
     _: v1::PartitionsRequest,
-) -> Result<Response<v1::PartitionsResponse>, Status> {
+) -> Result<Response<v1::PartitionsResponse>, Failure> {
     let this = call.local.this();
-    let map = this.standing.verified_map().await.map_err(failed)?;
+    let map = this.standing.verified_map().await?;
     let map = this.authorizer.map_for(call.local.origin(), map);
     let mut response = Response::new(convert::partitions_response(&map, &this.replicas.leaders()));
 
@@ -44,25 +44,26 @@ async fn partitions(
     Ok(response)
 }
 
-async fn status(call: Call, _: v1::StatusRequest) -> Result<v1::StatusResponse, Status> {
+async fn status(call: Call, _: v1::StatusRequest) -> Result<v1::StatusResponse, Failure> {
     let status = state::status::now(call.local.this());
     Ok(v1::StatusResponse { status: Some((&status).into()) })
 }
 
-async fn nodes(call: Call, _: v1::NodesRequest) -> Result<v1::NodesResponse, Status> {
-    let map = call.local.this().standing.verified_map().await.map_err(failed)?;
+async fn nodes(call: Call, _: v1::NodesRequest) -> Result<v1::NodesResponse, Failure> {
+    let map = call.local.this().standing.verified_map().await?;
     Ok(v1::NodesResponse { nodes: map.nodes.iter().map(convert::node_info_to).collect() })
 }
 
-async fn join(call: Call, asked: v1::JoinRequest) -> Result<v1::JoinResponse, Status> {
-    let store = convert::store_id(&asked.store_id).map_err(failed)?.ok_or_else(|| {
-        failed(Reject::invalid("store_id is not set; a node joins with its data directory's id"))
+async fn join(call: Call, asked: v1::JoinRequest) -> Result<v1::JoinResponse, Failure> {
+    let store = convert::store_id(&asked.store_id)?.ok_or_else(|| {
+        Reject::invalid("store_id is not set; a node joins with its data directory's id")
     })?;
     let addr = address::without_url(&asked.addr).to_owned();
     if addr.is_empty() {
-        return Err(failed(Reject::invalid(
+        return Err(Reject::invalid(
             "addr is not set; give the address that the node will serve at, as host:port",
-        )));
+        )
+        .into());
     }
 
     // A member that has moved may be needed for the quorum that records its address.
@@ -76,19 +77,21 @@ async fn join(call: Call, asked: v1::JoinRequest) -> Result<v1::JoinResponse, St
         level: asked.known_level.into(),
     });
     let joined = call.ask(ChangeCluster { change }, asked.local_only).await?;
-    Ok(joined.ok_or_else(|| Status::internal("the response to a join has no node id"))?.into())
+    Ok(joined
+        .ok_or_else(|| Failure(Status::internal("the response to a join has no node id")))?
+        .into())
 }
 
 async fn transfer_leader(
     call: Call,
     asked: v1::TransferLeaderRequest,
-) -> Result<v1::TransferLeaderResponse, Status> {
+) -> Result<v1::TransferLeaderResponse, Failure> {
     let partition = PartitionId(asked.partition_id);
     let to = NodeId(asked.to_node_id);
     if asked.local_only {
         call.here(TransferLeader { partition, to }).await?;
     } else {
-        call.client().transfer_leader(partition, to).await.map_err(client_failed)?;
+        call.client().transfer_leader(partition, to).await?;
     }
     Ok(v1::TransferLeaderResponse {})
 }
@@ -96,7 +99,7 @@ async fn transfer_leader(
 async fn change_replicas(
     call: Call,
     asked: v1::ChangeReplicasRequest,
-) -> Result<v1::ChangeReplicasResponse, Status> {
+) -> Result<v1::ChangeReplicasResponse, Failure> {
     let change = ClusterChange::Replicas {
         partition: PartitionId(asked.partition_id),
         conf: asked.conf,
@@ -110,7 +113,7 @@ async fn change_replicas(
 async fn decommission(
     call: Call,
     asked: v1::DecommissionRequest,
-) -> Result<v1::DecommissionResponse, Status> {
+) -> Result<v1::DecommissionResponse, Failure> {
     let change = ClusterChange::Decommission(NodeId(asked.node_id));
     call.ask(ChangeCluster { change }, asked.local_only).await?;
     Ok(v1::DecommissionResponse {})
@@ -119,13 +122,13 @@ async fn decommission(
 async fn remove_node(
     call: Call,
     asked: v1::RemoveNodeRequest,
-) -> Result<v1::RemoveNodeResponse, Status> {
+) -> Result<v1::RemoveNodeResponse, Failure> {
     let change = ClusterChange::Remove { node: NodeId(asked.node_id), force: asked.force };
     call.ask(ChangeCluster { change }, asked.local_only).await?;
     Ok(v1::RemoveNodeResponse {})
 }
 
-async fn readmit(call: Call, asked: v1::ReadmitRequest) -> Result<v1::ReadmitResponse, Status> {
+async fn readmit(call: Call, asked: v1::ReadmitRequest) -> Result<v1::ReadmitResponse, Failure> {
     call.ask(Readmit { addr: asked.addr }, asked.local_only).await?;
     Ok(v1::ReadmitResponse {})
 }
@@ -133,14 +136,14 @@ async fn readmit(call: Call, asked: v1::ReadmitRequest) -> Result<v1::ReadmitRes
 async fn readmissions(
     call: Call,
     asked: v1::ReadmissionsRequest,
-) -> Result<v1::ReadmissionsResponse, Status> {
+) -> Result<v1::ReadmissionsResponse, Failure> {
     Ok(v1::ReadmissionsResponse { addrs: call.ask(ListReadmissions, asked.local_only).await? })
 }
 
 async fn replication(
     call: Call,
     asked: v1::ReplicationRequest,
-) -> Result<v1::ReplicationResponse, Status> {
+) -> Result<v1::ReplicationResponse, Failure> {
     let factors = call.ask(GetReplication, asked.local_only).await?;
     let namespaces = factors.namespaces.into_iter().map(|(id, replicas)| (id.0, replicas));
     Ok(v1::ReplicationResponse { replicas: factors.cluster, namespaces: namespaces.collect() })
@@ -149,12 +152,12 @@ async fn replication(
 async fn set_replicas(
     call: Call,
     asked: v1::SetReplicasRequest,
-) -> Result<v1::SetReplicasResponse, Status> {
+) -> Result<v1::SetReplicasResponse, Failure> {
     let v1::SetReplicasRequest { replicas, namespace, inherit, local_only } = asked;
     if inherit && replicas != 0 {
-        return Err(failed(Reject::invalid(
-            "the request has both replicas and inherit; give one of them",
-        )));
+        return Err(
+            Reject::invalid("the request has both replicas and inherit; give one of them").into()
+        );
     }
 
     let namespace = (!namespace.is_empty()).then_some(namespace);

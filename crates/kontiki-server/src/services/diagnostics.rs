@@ -5,9 +5,8 @@ use kontiki_proto::{convert, v1};
 use kontiki_types::access::Need;
 use kontiki_types::check::PageRequest;
 use kontiki_types::{Reject, encoding};
-use tonic::Status;
 
-use super::failed;
+use super::failure::Failure;
 use super::table::{Call, Method};
 use crate::state::status;
 
@@ -18,11 +17,11 @@ pub(super) const METHODS: &[Method] = &[
     Method::new("Diagnostics/CheckPage", Need::Node, |call| call.unary(check_page)),
 ];
 
-async fn problems(call: Call, _: v1::ProblemsRequest) -> Result<v1::ProblemsResponse, Status> {
+async fn problems(call: Call, _: v1::ProblemsRequest) -> Result<v1::ProblemsResponse, Failure> {
     Ok(status::own_problems(call.local.this()).into())
 }
 
-async fn slow_calls(call: Call, _: v1::SlowCallsRequest) -> Result<v1::SlowCallsResponse, Status> {
+async fn slow_calls(call: Call, _: v1::SlowCallsRequest) -> Result<v1::SlowCallsResponse, Failure> {
     let this = call.local.this();
     let calls = this.slow_calls.recent().into_iter().map(Into::into).collect();
     Ok(v1::SlowCallsResponse { node_id: this.node.0, calls })
@@ -31,10 +30,10 @@ async fn slow_calls(call: Call, _: v1::SlowCallsRequest) -> Result<v1::SlowCalls
 async fn check_span(
     call: Call,
     asked: v1::CheckSpanRequest,
-) -> Result<v1::CheckSpanResponse, Status> {
+) -> Result<v1::CheckSpanResponse, Failure> {
     let v1::CheckSpanRequest { route, from, discard_diverged } = asked;
     let route = route.map(convert::route_from).ok_or_else(|| {
-        failed(Reject::invalid("the request has no route; take one from Cluster.Partitions"))
+        Reject::invalid("the request has no route; take one from Cluster.Partitions")
     })?;
     Ok(call.here(CheckSpan { route, from, discard_diverged }).await?.into())
 }
@@ -42,9 +41,9 @@ async fn check_span(
 async fn check_page(
     call: Call,
     asked: v1::CheckPageRequest,
-) -> Result<v1::CheckPageResponse, Status> {
+) -> Result<v1::CheckPageResponse, Failure> {
     let mut page: PageRequest = encoding::decode(&asked.page)
-        .map_err(|error| failed(Reject::invalid(format!("the page does not parse: {error}"))))?;
+        .map_err(|error| Reject::invalid(format!("the page does not parse: {error}")))?;
     page.stops = asked.stops;
     page.releases = asked.releases;
     let reply = call.here(CheckPage { page }).await?;

@@ -21,7 +21,8 @@ use std::time::Duration;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt as _, StreamExt, TryFutureExt as _};
 use kontiki_client::Client;
-use kontiki_client::rpc::request::{AdvanceClock, ListTransactions, OpenSession};
+use kontiki_client::Seen;
+use kontiki_client::rpc::request::{ListTransactions, OpenSession};
 use kontiki_client::rpc::{Endpoint as _, EndpointExt as _, changes_options, scan_options};
 use kontiki_proto::convert::namespace::Namespaced;
 use kontiki_proto::convert::{self, Answerer, Space, header_with_token};
@@ -31,10 +32,12 @@ use kontiki_proto::wire::ITEM_BYTES;
 use kontiki_proto::{ROWS_BYTES_METADATA, v1};
 use kontiki_types::command::Route;
 use kontiki_types::txn::{Branch, Txn};
-use kontiki_types::{Bytes, Read, ReadLevel, ReadReply, Reject, Version, Write, WriteReply};
+use kontiki_types::{Bytes, CallError, Read, ReadLevel, Reject, Retry, Write, WriteReply};
 use tonic::{Request, Response, Status, Streaming};
 
 use self::answers::Answers;
+use super::failure::Failure;
+use super::forwarding;
 use super::held::Holding;
 use super::implement::implement;
 use super::metered::{Calls, Undecoded};
@@ -48,10 +51,8 @@ use crate::state::origin::Origin;
 const ITEM_FRAMING_BYTES: usize = 6;
 
 /// Converts a request's route, or rejects the request if it has none.
-fn route_of(route: Option<v1::Route>) -> Result<Route, Status> {
-    route
-        .map(convert::route_from)
-        .ok_or_else(|| failed(Reject::invalid("the request has no route")))
+fn route_of(route: Option<v1::Route>) -> Result<Route, Reject> {
+    route.map(convert::route_from).ok_or_else(|| Reject::invalid("the request has no route"))
 }
 
 impl NodeService {
@@ -72,15 +73,16 @@ impl NodeService {
     fn count<T>(
         &self,
         method: &'static str,
-        work: impl Future<Output = Result<T, Status>>,
+        work: impl Future<Output = Result<T, Failure>>,
     ) -> impl Future<Output = Result<T, Status>> {
-        work.inspect(move |result| self.local.this().metrics.grpc(method, result))
+        work.map_err(|failure| failure.0)
+            .inspect(move |result| self.local.this().metrics.grpc(method, result))
     }
 
     pub(super) fn counted<T>(
         &self,
         method: &'static str,
-        work: impl Future<Output = Result<T, Status>>,
+        work: impl Future<Output = Result<T, Failure>>,
     ) -> impl Future<Output = Result<Response<T>, Status>> {
         self.count(method, work).map_ok(Response::new)
     }
@@ -89,22 +91,9 @@ impl NodeService {
         Answerer { node: self.local.this().node, partition: route.partition }
     }
 
-    async fn read_here(
-        &self,
-        route: Route,
-        (level, read): (ReadLevel, Read),
-        time: Duration,
-    ) -> Result<ReadReply, Status> {
-        self.local.read(route, level, read, time).await.map_err(failed)
-    }
-
-    async fn advance_here(
-        &self,
-        route: Route,
-        to: Version,
-        time: Duration,
-    ) -> Result<Version, Status> {
-        self.local.send(AdvanceClock { route, to }, time).await.map_err(failed)
+    /// Returns the header of a forwarded call's response, which has the read token.
+    fn header<T>(&self, seen: &Seen<T>) -> v1::ResponseHeader {
+        header_with_token(self.local.this().node, &seen.token, seen.age_ms)
     }
 
     async fn write_here(
@@ -112,41 +101,31 @@ impl NodeService {
         route: Route,
         write: Write<Bytes>,
         time: Duration,
-    ) -> Result<WriteReply, Status> {
-        Ok(self.local.commit(route, write.into(), Vec::new(), time).await.map_err(failed)?.1)
+    ) -> Result<WriteReply, CallError> {
+        Ok(self.local.commit(route, write.into(), Vec::new(), time).await?.1)
     }
 
     #[inline]
-    fn space(&self, request: &mut (impl Namespaced + Holding)) -> Result<Space, Status> {
-        space_of(&self.local, request).map_err(failed)
+    fn space(&self, request: &mut (impl Namespaced + Holding)) -> Result<Space, CallError> {
+        space_of(&self.local, request)
     }
 
     /// Returns the node's own client with the caller's namespace, timeout and permissions, and an
     /// admission slot for a forwarded call.
-    fn forward(&self, space: Space, time: Duration) -> Result<(Client, ForwardPlace), Status> {
-        let place = self
-            .local
-            .this()
-            .admission
-            .forward_in(self.local.this().access.tenants(), space.id())
-            .map_err(failed)?;
+    fn forward(&self, space: Space, time: Duration) -> Result<(Client, ForwardPlace), Retry> {
         let this = self.local.this();
-        let origin = self.local.origin();
-        let client = self.client.rpc().in_namespace(space.id()).with_timeout(time);
-        Ok((
-            if names_caller(this, origin) {
-                client.rpc().on_behalf(this.authorizer.forwarded(origin))
-            } else {
-                client
-            },
-            place,
-        ))
+        let place = this.admission.forward_in(this.access.tenants(), space.id())?;
+        let mut client = self.client.rpc().in_namespace(space.id()).with_timeout(time);
+        if names_caller(this, self.local.origin()) {
+            client = forwarding(&client, &self.local);
+        }
+        Ok((client, place))
     }
 
     /// Reserves memory for a write that is being forwarded. The memory is charged to the write's
     /// namespace, so that one namespace cannot use up the whole pool while its quota delays its
     /// writes.
-    fn count_forwarded(&self, txn: &Txn) -> Result<Option<Hold>, Status> {
+    fn count_forwarded(&self, txn: &Txn) -> Result<Option<Hold>, Retry> {
         // Charge for each list item as the `requests` pool does, so that the `requests` pool cannot
         // fill up before the `forwarded` pool.
         let items = txn.write.conditions.len()
@@ -155,7 +134,7 @@ impl NodeService {
         let encoded = txn.size_bytes() + items * ITEM_FRAMING_BYTES;
         let bytes =
             if encoded > SMALL_REQUEST_BYTES_MAX { encoded + items * ITEM_BYTES } else { encoded };
-        self.local.this().buffers.forwarded.admit(txn.namespace().0 as usize, bytes).map_err(failed)
+        self.local.this().buffers.forwarded.admit(txn.namespace().0 as usize, bytes)
     }
 
     /// Returns the reader of the caller's multiplexed stream.
@@ -174,11 +153,11 @@ impl NodeService {
         txn: Txn,
 
         time: Duration,
-    ) -> Result<((Branch, WriteReply), v1::ResponseHeader), Status> {
+    ) -> Result<((Branch, WriteReply), v1::ResponseHeader), Failure> {
         let (client, _place) = self.forward(Space::named(txn.namespace().0), time)?;
         let _counted = self.count_forwarded(&txn)?;
-        let seen = client.rpc().commit_or_page(txn).await.map_err(client_failed)?;
-        let header = header_with_token(self.local.this().node, &seen.token, seen.age_ms);
+        let seen = client.rpc().commit_or_page(txn).await?;
+        let header = self.header(&seen);
         Ok((seen.value, header))
     }
 
@@ -186,17 +165,15 @@ impl NodeService {
         &self,
         mut request: v1::ScanRequest,
         time: Duration,
-    ) -> Result<v1::ScanResponse, Status> {
+    ) -> Result<v1::ScanResponse, Failure> {
         let route = route_of(request.route)?;
-        let turn = request.turn.take().map(convert::turn).transpose().map_err(failed)?;
-        let (level, read) = convert::read_of_scan(request).map_err(failed)?.body;
+        let turn = request.turn.take().map(convert::turn).transpose()?;
+        let (level, read) = convert::read_of_scan(request)?.body;
         let (reply, held) = match turn {
-            Some(turn) => {
-                self.local.read_in_turn(route, level, read, turn, time).await.map_err(failed)?
-            }
-            None => (self.read_here(route, (level, read), time).await?, Vec::new()),
+            Some(turn) => self.local.read_in_turn(route, level, read, turn, time).await?,
+            None => (self.local.read(route, level, read, time).await?, Vec::new()),
         };
-        let response = convert::scan_response(self.answerer(route), reply).map_err(failed)?;
+        let response = convert::scan_response(self.answerer(route), reply)?;
         Ok(v1::ScanResponse { has_turn: !held.is_empty(), ..response })
     }
 
@@ -205,9 +182,9 @@ impl NodeService {
         space: Space,
         request: v1::ScanRequest,
         time: Duration,
-    ) -> Result<Scanned, Status> {
+    ) -> Result<Scanned, Failure> {
         let count_only = request.count_only;
-        let options = scan_options(request).map_err(failed)?;
+        let options = scan_options(request)?;
         let (client, place) = self.forward(space, time)?;
         let node = self.local.this().node;
         let pages = client.scan_pages(options).map(move |page| {
@@ -228,12 +205,12 @@ impl NodeService {
         &self,
         request: v1::ChangesRequest,
         time: Duration,
-    ) -> Result<v1::ChangesResponse, Status> {
+    ) -> Result<v1::ChangesResponse, Failure> {
         let route = route_of(request.route)?;
-        let (at, changes) = convert::read_of_changes(request).map_err(failed)?.body;
+        let (at, changes) = convert::read_of_changes(request)?.body;
         let reply =
-            self.read_here(route, (ReadLevel::Snapshot(at), Read::Changes(changes)), time).await?;
-        convert::changes_response(self.answerer(route), reply).map_err(failed)
+            self.local.read(route, ReadLevel::Snapshot(at), Read::Changes(changes), time).await?;
+        Ok(convert::changes_response(self.answerer(route), reply)?)
     }
 
     fn changes_all(
@@ -241,8 +218,8 @@ impl NodeService {
         space: Space,
         request: v1::ChangesRequest,
         time: Duration,
-    ) -> Result<Changed, Status> {
-        let options = changes_options(request).map_err(failed)?;
+    ) -> Result<Changed, Failure> {
+        let options = changes_options(request)?;
         let (client, place) = self.forward(space, time)?;
         let node = self.local.this().node;
         let pages = client.changes(options).map(move |page| {
@@ -321,16 +298,14 @@ implement!(
             kv.counted("Kv/DeleteRange", async {
                 let space = kv.space(&mut request)?;
                 let (start, end) = (request.start.clone(), request.end.clone());
-                let asked = convert::write_of_delete_range(request).map_err(failed)?;
+                let asked = convert::write_of_delete_range(request)?;
                 if let Some(route) = asked.route {
                     let reply = kv.write_here(route, asked.body, time).await?;
-                    return convert::delete_range_response(kv.answerer(route), &reply)
-                        .map_err(failed);
+                    return Ok(convert::delete_range_response(kv.answerer(route), &reply)?);
                 }
                 let (client, _place) = kv.forward(space, time)?;
-                let seen = client.rpc().delete_pages(start, end).await.map_err(client_failed)?;
-                let header =
-                    Some(header_with_token(kv.local.this().node, &seen.token, seen.age_ms));
+                let seen = client.rpc().delete_pages(start, end).await?;
+                let header = Some(kv.header(&seen));
                 Ok(v1::DeleteRangeResponse { header, deleted: seen.value, resume: None })
             })
             .await
@@ -343,11 +318,10 @@ implement!(
             let (kv, mut request, time) = self.accept(request);
             kv.counted("Kv/DeletePrefix", async {
                 let space = kv.space(&mut request)?;
-                let (start, end) = convert::bounds_of_prefix(request.prefix).map_err(failed)?;
+                let (start, end) = convert::bounds_of_prefix(request.prefix)?;
                 let (client, _place) = kv.forward(space, time)?;
-                let seen = client.rpc().delete_pages(start, end).await.map_err(client_failed)?;
-                let header =
-                    Some(header_with_token(kv.local.this().node, &seen.token, seen.age_ms));
+                let seen = client.rpc().delete_pages(start, end).await?;
+                let header = Some(kv.header(&seen));
                 Ok(v1::DeletePrefixResponse { header, deleted: seen.value })
             })
             .await
@@ -362,7 +336,7 @@ implement!(
                 let space = kv.space(&mut request)?;
                 if request.route.is_some() {
                     let page = kv.scan_page(request, time).await?;
-                    return Ok(stream::iter([Ok(page)]).boxed() as Self::ScanStream);
+                    return Ok(stream::iter([Ok(page)]).boxed());
                 }
                 kv.scan_all(space, request, time)
             })
@@ -378,7 +352,7 @@ implement!(
                 let space = kv.space(&mut request)?;
                 if request.route.is_some() {
                     let page = kv.changes_page(request, time).await?;
-                    return Ok(stream::iter([Ok(page)]).boxed() as Self::ChangesStream);
+                    return Ok(stream::iter([Ok(page)]).boxed());
                 }
                 kv.changes_all(space, request, time)
             })
@@ -415,7 +389,7 @@ implement!(
         ) -> Result<Response<v1::TransactionsResponse>, Status> {
             let (kv, _, time) = self.accept(request);
             kv.counted("Kv/Transactions", async {
-                let listed = kv.local.send(ListTransactions, time).await.map_err(failed)?;
+                let listed = kv.local.send(ListTransactions, time).await?;
                 Ok(v1::TransactionsResponse {
                     transactions: listed.into_iter().map(Into::into).collect(),
                 })
@@ -431,12 +405,11 @@ implement!(
             kv.counted("Kv/OpenSession", async {
                 let space = kv.space(&mut request)?;
                 if let Some(route) = request.route.map(convert::route_from) {
-                    let session =
-                        kv.local.send(OpenSession { route }, time).await.map_err(failed)?;
+                    let session = kv.local.send(OpenSession { route }, time).await?;
                     return Ok(convert::open_session_response(kv.answerer(route), session));
                 }
                 let (client, _place) = kv.forward(space, time)?;
-                let seen = client.open_session(request.key).await.map_err(client_failed)?;
+                let seen = client.open_session(request.key).await?;
                 let from = Answerer { node: kv.local.this().node, partition: seen.value.partition };
                 let header = Some(header_with_token(kv.local.this().node, &seen.token, 0));
                 Ok(v1::OpenSessionResponse {

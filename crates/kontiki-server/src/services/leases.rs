@@ -8,10 +8,10 @@ use kontiki_types::access::Need;
 use kontiki_types::lease::{LeaseId, Listing};
 use kontiki_types::{Version, limits};
 use tokio::sync::OwnedSemaphorePermit;
-use tonic::Status;
 
+use super::failure::Failure;
+use super::space_of;
 use super::table::{Call, Method};
-use super::{client_failed, failed, space_of};
 
 pub(super) const METHODS: &[Method] = &[
     Method::new("Leases/Renew", Need::Known, |call| call.unary(renew)),
@@ -21,15 +21,14 @@ pub(super) const METHODS: &[Method] = &[
 ];
 
 /// Returns the client that forwards a call without a route, and that call's admission slot.
-fn forward(call: &Call, space: Space) -> Result<(Client, OwnedSemaphorePermit), Status> {
-    let place = call.local.this().admission.forward().map_err(failed)?;
+fn forward(call: &Call, space: Space) -> Result<(Client, OwnedSemaphorePermit), Failure> {
+    let place = call.local.this().admission.forward()?;
     Ok((call.client().rpc().in_namespace(space.id()), place))
 }
 
-async fn renew(call: Call, mut asked: v1::RenewRequest) -> Result<v1::RenewResponse, Status> {
-    limits::at_most("leases of one renewal", asked.leases.len(), limits::LEASE_CALL_MAX)
-        .map_err(failed)?;
-    let space = space_of(&call.local, &mut asked).map_err(failed)?;
+async fn renew(call: Call, mut asked: v1::RenewRequest) -> Result<v1::RenewResponse, Failure> {
+    limits::at_most("leases of one renewal", asked.leases.len(), limits::LEASE_CALL_MAX)?;
+    let space = space_of(&call.local, &mut asked)?;
     let v1::RenewRequest { leases, only_look, route, .. } = asked;
     let leases: Vec<_> =
         leases.into_iter().map(|lease| convert::lease::lease_ref_in(space, lease)).collect();
@@ -38,7 +37,7 @@ async fn renew(call: Call, mut asked: v1::RenewRequest) -> Result<v1::RenewRespo
         call.here(RenewLeases { route, leases, only_look }).await?
     } else {
         let (client, _place) = forward(&call, space)?;
-        client.rpc().renew_leases(&leases, only_look).await.map_err(client_failed)?
+        client.rpc().renew_leases(&leases, only_look).await?
     };
     Ok(v1::RenewResponse { ttl_ms })
 }
@@ -46,14 +45,14 @@ async fn renew(call: Call, mut asked: v1::RenewRequest) -> Result<v1::RenewRespo
 async fn list(
     call: Call,
     mut asked: v1::ListLeasesRequest,
-) -> Result<v1::ListLeasesResponse, Status> {
-    let space = space_of(&call.local, &mut asked).map_err(failed)?;
+) -> Result<v1::ListLeasesResponse, Failure> {
+    let space = space_of(&call.local, &mut asked)?;
     let listing = asked.which.map_or(Listing::From(LeaseId(0)), Into::into);
     let page = if let Some(route) = asked.route.map(convert::route_from) {
         call.here(ListLeases { route, namespace: space.id(), listing }).await?
     } else {
         let (client, _place) = forward(&call, space)?;
-        client.list_leases(listing).await.map_err(client_failed)?
+        client.list_leases(listing).await?
     };
     Ok(v1::ListLeasesResponse { leases: page.into_iter().map(Into::into).collect() })
 }
@@ -61,26 +60,26 @@ async fn list(
 async fn lifetimes(
     call: Call,
     mut asked: v1::LifetimesRequest,
-) -> Result<v1::LifetimesResponse, Status> {
-    let space = space_of(&call.local, &mut asked).map_err(failed)?;
+) -> Result<v1::LifetimesResponse, Failure> {
+    let space = space_of(&call.local, &mut asked)?;
     let v1::LifetimesRequest { start, end, version, route, .. } = asked;
     let at = Version(version);
     let page = if let Some(route) = route.map(convert::route_from) {
         call.here(ListLifetimes { route, range: space.range(&start, &end), at }).await?
     } else {
         let (client, _place) = forward(&call, space)?;
-        client.rpc().lifetimes_page(&start, &end, at).await.map_err(client_failed)?
+        client.rpc().lifetimes_page(&start, &end, at).await?
     };
     Ok(page.into())
 }
 
-async fn ttl(call: Call, mut asked: v1::TtlRequest) -> Result<v1::TtlResponse, Status> {
-    let space = space_of(&call.local, &mut asked).map_err(failed)?;
+async fn ttl(call: Call, mut asked: v1::TtlRequest) -> Result<v1::TtlResponse, Failure> {
+    let space = space_of(&call.local, &mut asked)?;
     let ttl = if let Some(route) = asked.route.map(convert::route_from) {
         call.here(GetTtl { route, key: space.key(&asked.key) }).await?
     } else {
         let (client, _place) = forward(&call, space)?;
-        client.ttl(asked.key).await.map_err(client_failed)?
+        client.ttl(asked.key).await?
     };
     Ok(ttl.into())
 }

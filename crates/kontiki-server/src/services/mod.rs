@@ -8,6 +8,7 @@ mod diagnostics;
 #[cfg(feature = "etcd")]
 pub(crate) mod etcd;
 mod explain;
+mod failure;
 mod gate;
 pub(crate) mod grpc;
 mod held;

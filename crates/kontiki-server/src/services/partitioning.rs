@@ -5,10 +5,10 @@ use kontiki_proto::v1;
 use kontiki_types::access::Need;
 use kontiki_types::reshape::Bound;
 use kontiki_types::{PartitionId, Reject, encoding};
-use tonic::Status;
 
+use super::failure::Failure;
+use super::space_of;
 use super::table::{Call, Method};
-use super::{client_failed, failed, space_of};
 
 pub(super) const METHODS: &[Method] = &[
     Method::new("Partitioning/Report", Need::Observe, |call| call.unary(report)),
@@ -18,8 +18,8 @@ pub(super) const METHODS: &[Method] = &[
     Method::new("Partitioning/Step", Need::Node, |call| call.unary(step)),
 ];
 
-async fn report(call: Call, asked: v1::ReportRequest) -> Result<v1::ReportResponse, Status> {
-    let settings = asked.settings.map(TryInto::try_into).transpose().map_err(failed)?;
+async fn report(call: Call, asked: v1::ReportRequest) -> Result<v1::ReportResponse, Failure> {
+    let settings = asked.settings.map(TryInto::try_into).transpose()?;
     let reports = call.here(GetReports { settings }).await?;
     Ok(v1::ReportResponse { replicas: reports.into_iter().map(Into::into).collect() })
 }
@@ -27,16 +27,16 @@ async fn report(call: Call, asked: v1::ReportRequest) -> Result<v1::ReportRespon
 async fn settings(
     call: Call,
     asked: v1::PartitionSettingsRequest,
-) -> Result<v1::PartitionSettings, Status> {
+) -> Result<v1::PartitionSettings, Failure> {
     let change = asked.change.map(Into::into).unwrap_or_default();
     Ok(call.ask(ChangeSettings { change }, asked.local_only).await?.into())
 }
 
-async fn split(call: Call, asked: v1::ReshapeRequest) -> Result<v1::ReshapeResponse, Status> {
+async fn split(call: Call, asked: v1::ReshapeRequest) -> Result<v1::ReshapeResponse, Failure> {
     change_boundary(call, Bound::Add, asked).await
 }
 
-async fn merge(call: Call, asked: v1::ReshapeRequest) -> Result<v1::ReshapeResponse, Status> {
+async fn merge(call: Call, asked: v1::ReshapeRequest) -> Result<v1::ReshapeResponse, Failure> {
     change_boundary(call, Bound::Remove, asked).await
 }
 
@@ -44,8 +44,8 @@ async fn change_boundary(
     call: Call,
     bound: Bound,
     mut asked: v1::ReshapeRequest,
-) -> Result<v1::ReshapeResponse, Status> {
-    let space = space_of(&call.local, &mut asked).map_err(failed)?;
+) -> Result<v1::ReshapeResponse, Failure> {
+    let space = space_of(&call.local, &mut asked)?;
     if asked.local_only {
         return Ok(call.here(ChangeBoundary { bound, at: space.key(&asked.key) }).await?.into());
     }
@@ -55,15 +55,15 @@ async fn change_boundary(
         Bound::Add => client.split_at(asked.key).await,
         Bound::Remove => client.merge_at(asked.key).await,
     };
-    reshaped.map(Into::into).map_err(client_failed)
+    Ok(reshaped?.into())
 }
 
 async fn step(
     call: Call,
     asked: v1::ReshapeStepRequest,
-) -> Result<v1::ReshapeStepResponse, Status> {
+) -> Result<v1::ReshapeStepResponse, Failure> {
     let step = encoding::decode(&asked.step)
-        .map_err(|error| failed(Reject::invalid(format!("the step does not parse: {error}"))))?;
+        .map_err(|error| Reject::invalid(format!("the step does not parse: {error}")))?;
     let partition = PartitionId(asked.partition_id);
     let reply = call.here(ApplyReshapeStep { partition, step }).await?;
     Ok(v1::ReshapeStepResponse { reply: encoding::encode(&reply).into() })

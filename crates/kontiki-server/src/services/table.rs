@@ -13,14 +13,15 @@ use kontiki_client::Client;
 use kontiki_client::rpc::EndpointExt as _;
 use kontiki_client::rpc::request::TypedRequest;
 use kontiki_proto::codec::{Encoded, Message};
-use kontiki_types::Bytes;
 use kontiki_types::access::Need;
+use kontiki_types::{Bytes, CallError};
 use tonic::body::Body;
 use tonic::server::{Grpc, ServerStreamingService};
 use tonic::{Request, Response, Status};
 
+use super::failure::Failure;
 use super::routes::Route;
-use super::{NodeService, failed, forwarding, origin, time_for};
+use super::{NodeService, forwarding, origin, time_for};
 use crate::local::Local;
 
 /// What precedes the name of a method in its path.
@@ -56,8 +57,8 @@ pub(super) struct Call {
 
 impl Call {
     /// Serves a request on this node.
-    pub(super) async fn here<R: TypedRequest>(&self, request: R) -> Result<R::Reply, Status> {
-        self.local.send(request, self.time).await.map_err(failed)
+    pub(super) async fn here<R: TypedRequest>(&self, request: R) -> Result<R::Reply, CallError> {
+        self.local.send(request, self.time).await
     }
 
     /// Serves a request on this node if it is `local_only`, and otherwise sends it to its
@@ -66,11 +67,11 @@ impl Call {
         &self,
         request: R,
         local_only: bool,
-    ) -> Result<R::Reply, Status> {
+    ) -> Result<R::Reply, CallError> {
         if local_only {
             return self.here(request).await;
         }
-        self.client().rpc().send(request).await.map_err(failed)
+        self.client().rpc().send(request).await
     }
 
     /// Returns the node's own client, with the caller's timeout and permissions.
@@ -82,24 +83,20 @@ impl Call {
     pub(super) fn unary<M, T, F>(self, serve: fn(Self, M) -> F) -> Served
     where
         M: Message + Default,
-        T: Message,
-        F: Future<Output = Result<T, Status>> + Send + 'static,
+        T: Message + 'static,
+        F: Future<Output = Result<T, Failure>> + Send + 'static,
     {
-        self.decoded(|call, message| {
-            serve(call, message).map_ok(|reply| Response::new(only(&reply))).boxed()
-        })
+        self.decoded(serve, |reply| Response::new(only(&reply)))
     }
 
     /// Like [`Call::unary`], for a response that has metadata.
     pub(super) fn unary_with_metadata<M, T, F>(self, serve: fn(Self, M) -> F) -> Served
     where
         M: Message + Default,
-        T: Message,
-        F: Future<Output = Result<Response<T>, Status>> + Send + 'static,
+        T: Message + 'static,
+        F: Future<Output = Result<Response<T>, Failure>> + Send + 'static,
     {
-        self.decoded(|call, message| {
-            serve(call, message).map_ok(|response| response.map(|reply| only(&reply))).boxed()
-        })
+        self.decoded(serve, |response| response.map(|reply| only(&reply)))
     }
 
     /// Serves a method that responds with a stream.
@@ -107,19 +104,25 @@ impl Call {
     where
         M: Message + Default,
         T: Message + 'static,
-        F: Future<Output = Result<BoxStream<'static, Result<T, Status>>, Status>> + Send + 'static,
+        F: Future<Output = Result<BoxStream<'static, Result<T, Status>>, Failure>> + Send + 'static,
     {
-        self.decoded(|call, message| {
-            let items = serve(call, message);
-            Box::pin(
-                async move { Ok(Response::new(items.await?.map_ok(|item| encode(&item)).boxed())) },
-            )
-        })
+        self.decoded(serve, |items| Response::new(items.map_ok(|item| encode(&item)).boxed()))
     }
 
-    fn decoded<M: Message + Default>(mut self, serve: impl FnOnce(Self, M) -> Served) -> Served {
+    fn decoded<M, T, F>(
+        mut self,
+        serve: fn(Self, M) -> F,
+        respond: fn(T) -> Response<Messages>,
+    ) -> Served
+    where
+        M: Message + Default,
+        T: 'static,
+        F: Future<Output = Result<T, Failure>> + Send + 'static,
+    {
         match M::decode(std::mem::take(&mut self.message)) {
-            Ok(message) => serve(self, message),
+            Ok(message) => {
+                serve(self, message).map_ok(respond).map_err(|failure| failure.0).boxed()
+            }
             Err(error) => ready(Err(Status::internal(error.to_string()))).boxed(),
         }
     }

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kontiki_client::rpc::request::AdvanceClock;
 use kontiki_client::rpc::request::{ApplyTxnStep, EndTurns};
 use kontiki_client::rpc::{Endpoint as _, EndpointExt as _};
 use kontiki_client::{Client, Seen};
@@ -22,9 +23,10 @@ use kontiki_types::{
 };
 use tonic::Status;
 
-use super::{client_failed, failed, route_of};
+use super::{failed, route_of};
 use crate::local::Local;
 use crate::services::NodeService;
+use crate::services::failure::Failure;
 
 /// Refuses the write of a client library that is older than the floor. Its tables and queues do not
 /// keep the rules that newer clients rely on.
@@ -176,20 +178,15 @@ impl NodeService {
             let space = self.space(&mut request)?;
             if let Some(route) = request.route.map(convert::route_from) {
                 let follower = self.follower_for(route, request.level.as_ref());
-                let (level, read) = convert::read_of_get(request).map_err(failed)?.body;
-                let reply = follower
-                    .as_ref()
-                    .unwrap_or(&self.local)
-                    .read(route, level, read, time)
-                    .await
-                    .map_err(failed)?;
-                return convert::get_response(self.answerer(route), reply).map_err(failed);
+                let (level, read) = convert::read_of_get(request)?.body;
+                let reply =
+                    follower.as_ref().unwrap_or(&self.local).read(route, level, read, time).await?;
+                return Ok(convert::get_response(self.answerer(route), reply)?);
             }
-            let level = convert::read_level(request.level).map_err(failed)?;
+            let level = convert::read_level(request.level)?;
             let (client, _place) = self.forward(space, time)?;
-            let seen =
-                Box::pin(client.get_with(request.key, level)).await.map_err(client_failed)?;
-            let header = Some(header_with_token(self.local.this().node, &seen.token, seen.age_ms));
+            let seen = Box::pin(client.get_with(request.key, level)).await?;
+            let header = Some(self.header(&seen));
             Ok(v1::GetResponse { header, row: seen.value.map(convert::user_row) })
         })
         .await
@@ -207,32 +204,22 @@ impl NodeService {
                     return self.end_turns(route, request, turn, time).await;
                 }
                 let follower = self.follower_for(route, request.level.as_ref());
-                let turn = request.turn.take().map(convert::turn).transpose().map_err(failed)?;
-                let (level, read) = convert::read_of_batch_get(request).map_err(failed)?.body;
+                let turn = request.turn.take().map(convert::turn).transpose()?;
+                let (level, read) = convert::read_of_batch_get(request)?.body;
                 if let Some(turn) = turn.filter(|_| follower.is_none()) {
-                    let (reply, turns) = self
-                        .local
-                        .read_in_turn(route, level, read, turn, time)
-                        .await
-                        .map_err(failed)?;
-                    let response =
-                        convert::batch_get_response(self.answerer(route), reply).map_err(failed)?;
+                    let (reply, turns) =
+                        self.local.read_in_turn(route, level, read, turn, time).await?;
+                    let response = convert::batch_get_response(self.answerer(route), reply)?;
                     return Ok(v1::BatchGetResponse { turns, ..response });
                 }
-                let reply = follower
-                    .as_ref()
-                    .unwrap_or(&self.local)
-                    .read(route, level, read, time)
-                    .await
-                    .map_err(failed)?;
-                return convert::batch_get_response(self.answerer(route), reply).map_err(failed);
+                let reply =
+                    follower.as_ref().unwrap_or(&self.local).read(route, level, read, time).await?;
+                return Ok(convert::batch_get_response(self.answerer(route), reply)?);
             }
-            let level = convert::read_level(request.level).map_err(failed)?;
+            let level = convert::read_level(request.level)?;
             let (client, _place) = self.forward(space, time)?;
-            let seen = Box::pin(lookups(&client, space.id(), request.keys, level))
-                .await
-                .map_err(client_failed)?;
-            let header = Some(header_with_token(self.local.this().node, &seen.token, seen.age_ms));
+            let seen = Box::pin(lookups(&client, space.id(), request.keys, level)).await?;
+            let header = Some(self.header(&seen));
             Ok(v1::BatchGetResponse { header, lookups: seen.value, turns: Vec::new() })
         })
         .await
@@ -245,11 +232,11 @@ impl NodeService {
         request: v1::BatchGetRequest,
         turn: v1::Turn,
         time: Duration,
-    ) -> Result<v1::BatchGetResponse, Status> {
-        let turn = convert::turn(turn).map_err(failed)?;
-        let (_, read) = convert::read_of_batch_get(request).map_err(failed)?.body;
+    ) -> Result<v1::BatchGetResponse, Failure> {
+        let turn = convert::turn(turn)?;
+        let (_, read) = convert::read_of_batch_get(request)?.body;
         let keys = turn_keys(&read).to_vec();
-        self.local.send(EndTurns { route, keys, turn }, time).await.map_err(failed)?;
+        self.local.send(EndTurns { route, keys, turn }, time).await?;
         let header = Some(convert::header(self.answerer(route), Version::ZERO, 0));
         Ok(v1::BatchGetResponse { header, ..Default::default() })
     }
@@ -273,7 +260,7 @@ impl NodeService {
     ) -> Result<v1::PutResponse, Status> {
         self.count("Kv/Put", async {
             self.space(&mut request)?;
-            let asked = convert::write_of_put(request).map_err(failed)?;
+            let asked = convert::write_of_put(request)?;
             if let Some(route) = asked.route {
                 let reply = self.write_here(route, asked.body, time).await?;
                 return Ok(convert::put_response(self.answerer(route), &reply));
@@ -292,7 +279,7 @@ impl NodeService {
     ) -> Result<v1::DeleteResponse, Status> {
         self.count("Kv/Delete", async {
             self.space(&mut request)?;
-            let asked = convert::write_of_delete(request).map_err(failed)?;
+            let asked = convert::write_of_delete(request)?;
             if let Some(route) = asked.route {
                 let reply = self.write_here(route, asked.body, time).await?;
                 return Ok(convert::delete_response(self.answerer(route), &reply));
@@ -317,15 +304,13 @@ impl NodeService {
             self.space(&mut request)?;
             let others =
                 std::mem::take(&mut request.participant_ids).into_iter().map(Into::into).collect();
-            let is_paged = convert::is_paged(&request).map_err(failed)?;
-            check_client_level(&request).map_err(failed)?;
-            let asked = convert::txn_of(request).map_err(failed)?;
+            let is_paged = convert::is_paged(&request)?;
+            check_client_level(&request)?;
+            let asked = convert::txn_of(request)?;
             let adds = Adds::of(&asked.body);
             if let Some(route) = asked.route {
-                let (branch, reply) =
-                    self.local.commit(route, asked.body, others, time).await.map_err(failed)?;
-                let mut response =
-                    convert::write_response(self.answerer(route), &reply).map_err(failed)?;
+                let (branch, reply) = self.local.commit(route, asked.body, others, time).await?;
+                let mut response = convert::write_response(self.answerer(route), &reply)?;
                 adds.fill(branch, &reply.results, &mut response.results);
                 response.took_else = branch == Branch::Else;
                 let group = self.local.this().replicas.get(route.partition);
@@ -357,10 +342,9 @@ impl NodeService {
     ) -> Result<v1::ValidateResponse, Status> {
         self.count("Kv/Validate", async {
             let space = self.space(&mut request)?;
-            let asked = convert::read_ranges(request).map_err(failed)?;
+            let asked = convert::read_ranges(request)?;
             if let Some(route) = asked.route {
-                let until =
-                    self.local.validate(route, asked.body, None, time).await.map_err(failed)?;
+                let until = self.local.validate(route, asked.body, None, time).await?;
                 let header = convert::header(self.answerer(route), until.unwrap_or_default(), 0);
                 return Ok(v1::ValidateResponse {
                     header: Some(header),
@@ -368,8 +352,7 @@ impl NodeService {
                 });
             }
             let (client, _place) = self.forward(space, time)?;
-            let unchanged =
-                Box::pin(client.rpc().validate(asked.body)).await.map_err(client_failed)?;
+            let unchanged = Box::pin(client.rpc().validate(asked.body)).await?;
             Ok(v1::ValidateResponse {
                 header: Some(header_with_token(self.local.this().node, &Token::default(), 0)),
                 unchanged,
@@ -386,17 +369,12 @@ impl NodeService {
         self.count("Kv/Step", async {
             // Any user may open a stream, but only nodes may send transaction steps, so authorize
             // the caller before decoding the step.
-            self.local
-                .this()
-                .authorizer
-                .authorize(self.local.origin(), "Kv/Step", Need::Node)
-                .map_err(failed)?;
-            let step = encoding::decode(&request.step).map_err(|error| {
-                failed(Reject::invalid(format!("the step cannot be read: {error}")))
-            })?;
+            self.local.this().authorizer.authorize(self.local.origin(), "Kv/Step", Need::Node)?;
+            let step = encoding::decode(&request.step)
+                .map_err(|error| Reject::invalid(format!("the step cannot be read: {error}")))?;
             let request =
                 ApplyTxnStep { route: route_of(request.route)?, step, waits: request.waits };
-            let reply = self.local.send(request, time).await.map_err(failed)?;
+            let reply = self.local.send(request, time).await?;
             Ok(v1::StepResponse { reply: encoding::encode(&reply).into() })
         })
         .await
@@ -410,12 +388,11 @@ impl NodeService {
         self.count("Pinned/Call", async {
             let route = route_of(request.route)?;
             if request.call.len() > crate::state::buffers::SMALL_REQUEST_BYTES_MAX {
-                Box::pin(self.local.admit_pinned(route, time)).await.map_err(failed)?;
+                Box::pin(self.local.admit_pinned(route, time)).await?;
             }
-            let call = encoding::decode(&request.call).map_err(|error| {
-                failed(Reject::invalid(format!("the call cannot be read: {error}")))
-            })?;
-            let answer = self.local.pinned(route, call, time).await.map_err(failed)?;
+            let call = encoding::decode(&request.call)
+                .map_err(|error| Reject::invalid(format!("the call cannot be read: {error}")))?;
+            let answer = self.local.pinned(route, call, time).await?;
             Ok(v1::PinnedResponse { answer: encoding::encode(&answer).into() })
         })
         .await
@@ -432,11 +409,11 @@ impl NodeService {
             if let Some(route) = request.route.map(convert::route_from) {
                 let from = self.answerer(route);
                 if to > Version::ZERO {
-                    let clock = self.advance_here(route, to, time).await?;
+                    let clock = self.local.send(AdvanceClock { route, to }, time).await?;
                     return Ok(convert::clock_response(from, clock, 0));
                 }
-                let asked = convert::read_of_clock(&request).map_err(failed)?;
-                let reply = self.read_here(route, asked.body, time).await?;
+                let (level, read) = convert::read_of_clock(&request)?.body;
+                let reply = self.local.read(route, level, read, time).await?;
                 return Ok(convert::clock_response(from, reply.clock, reply.age_ms));
             }
 
@@ -444,13 +421,11 @@ impl NodeService {
             let seen = if to > Version::ZERO {
                 Box::pin(client.rpc().advance_clock(request.key, to)).await
             } else {
-                let level = convert::read_level(request.level).map_err(failed)?;
+                let level = convert::read_level(request.level)?;
                 Box::pin(client.rpc().clock(request.key, level)).await
             };
-            let seen = seen.map_err(client_failed)?;
-            Ok(v1::ClockResponse {
-                header: Some(header_with_token(self.local.this().node, &seen.token, seen.age_ms)),
-            })
+            let seen = seen?;
+            Ok(v1::ClockResponse { header: Some(self.header(&seen)) })
         })
         .await
     }
