@@ -2,6 +2,7 @@
 //! with a pause until the transfer succeeds. Chunks that were acknowledged in an earlier attempt
 //! are not sent again.
 
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,7 +37,10 @@ pub(crate) async fn send(
     cancel: impl Future<Output = ReplicationClosed>,
 ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
     let attempt = Attempt { peer, vote, pin };
-    let mut transfer = Transfer { attempt: &attempt, may_resume: false };
+    // Marks the transfer as finished, unless a later attempt may resume it. openraft drops an
+    // attempt without notice when this replica is no longer the leader, or the target was removed.
+    let transfer =
+        DropGuard::new(&attempt.pin, |pin| peer.snapshots.outgoing.finish(pin, peer.to_replica));
     let result = tokio::select! {
         biased;
         closed = cancel => return Err(closed.into()),
@@ -58,26 +62,9 @@ pub(crate) async fn send(
             Ok(SnapshotResponse::new(harmless_vote(&vote, theirs)))
         }
         Err(error) => {
-            transfer.may_resume = true;
+            DropGuard::dismiss(transfer);
             peer.snapshots.shared.counts.lock().failed += 1;
             Err(StreamingError::Unreachable(Unreachable::new(&error)))
-        }
-    }
-}
-
-/// A guard that marks a transfer as finished on drop, unless a later attempt may resume it.
-/// openraft drops an attempt without notice when this replica is no longer the leader, or the
-/// target was removed.
-struct Transfer<'a> {
-    attempt: &'a Attempt<'a>,
-    may_resume: bool,
-}
-
-impl Drop for Transfer<'_> {
-    fn drop(&mut self) {
-        let Attempt { peer, pin, .. } = self.attempt;
-        if !self.may_resume {
-            peer.snapshots.outgoing.finish(pin, peer.to_replica);
         }
     }
 }
@@ -156,7 +143,7 @@ impl Attempt<'_> {
 
     /// Opens the stream with the offer as its first message.
     async fn open(&self) -> Result<TransferStream, TransportError> {
-        let (out, queue) = mpsc::channel(WINDOW_CHUNKS);
+        let (out, mut queue) = mpsc::channel(WINDOW_CHUNKS);
         let Pin { id, last, membership, export, .. } = &*self.pin;
 
         let must_restart = self.pin.must_restart(self.peer.to_replica);
@@ -170,9 +157,7 @@ impl Attempt<'_> {
         };
         // The channel has room, because nothing has been sent yet.
         let _ = out.try_send(self.peer.envelope(kind::SNAPSHOT, offer.encode(), Vec::new()));
-        let messages = stream::unfold(queue, |mut queue| async move {
-            queue.recv().await.map(|message| (message, queue))
-        });
+        let messages = stream::poll_fn(move |context| queue.poll_recv(context));
         let opened = self.peer.transport.snapshot(self.peer.to_node, messages.boxed(), SETUP).await;
         let answers = opened
             .inspect_err(|error| self.peer.from.identity.note_refused(self.peer.to_node, error))?;

@@ -108,8 +108,17 @@ impl LogQueue {
 
     /// Queues a request and waits until it is durable.
     pub(crate) async fn push_and_wait(&self, records: Vec<Record>) -> Result<(), Fault> {
+        self.request(records, Completion::Wait).await
+    }
+
+    /// Queues records, and waits for the result that the writer sends to their completion.
+    async fn request(
+        &self,
+        records: Vec<Record>,
+        completion: fn(oneshot::Sender<Result<(), Fault>>) -> Completion,
+    ) -> Result<(), Fault> {
         let (done, result) = oneshot::channel();
-        self.push(records, Completion::Wait(done)).await?;
+        self.push(records, completion(done)).await?;
         result.await.unwrap_or_else(|_| Err(self.stopped()))
     }
 
@@ -132,24 +141,18 @@ impl LogQueue {
     /// has stopped. Their refused writes are missing from the log, and reporting a later request as
     /// durable would wrongly imply that those writes are durable too.
     pub(crate) async fn resume(&self) -> Result<(), Fault> {
-        let (done, result) = oneshot::channel();
-        self.push(Vec::new(), Completion::Resume(done)).await?;
-        result.await.unwrap_or_else(|_| Err(self.stopped()))
+        self.request(Vec::new(), Completion::Resume).await
     }
 
     /// Removes the segments that hold no live entry once the requests queued so far are durable.
     pub(crate) async fn shrink(&self) -> Result<(), Fault> {
-        let (done, result) = oneshot::channel();
-        self.push(Vec::new(), Completion::Shrink(done)).await?;
-        result.await.unwrap_or_else(|_| Err(self.stopped()))
+        self.request(Vec::new(), Completion::Shrink).await
     }
 
     /// Frees the segments that follow the oldest live entry, as far as that is worth copying their
     /// live entries.
     pub(crate) async fn relocate(&self) -> Result<(), Fault> {
-        let (done, result) = oneshot::channel();
-        self.push(Vec::new(), Completion::Relocate(done)).await?;
-        result.await.unwrap_or_else(|_| Err(self.stopped()))
+        self.request(Vec::new(), Completion::Relocate).await
     }
 
     /// Waits until all requests up to the sequence number `ticket` are durable.

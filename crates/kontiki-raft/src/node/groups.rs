@@ -430,11 +430,6 @@ impl Groups {
         self.snapshots.rate.cap();
     }
 
-    /// Returns the number of bytes that the engine has yet to compact.
-    pub fn compaction_debt_bytes(&self) -> u64 {
-        self.engine_stats().compaction_debt_bytes
-    }
-
     /// Returns the engine's statistics. They are refreshed twice a second while the disk responds.
     pub fn engine_stats(&self) -> EngineStats {
         *self.engine_stats.lock()
@@ -488,9 +483,17 @@ impl Groups {
 
     /// Opens a replica's state in the engine. Returns `None` if there is none.
     async fn open_machine(&self, partition: PartitionId) -> Result<Option<Machine>, Fault> {
+        self.with_engine("opening a replica", move |engine| Machine::open(engine, partition)).await
+    }
+
+    /// Runs `work` on a thread that may block. `action` names it if the executor has stopped.
+    pub(crate) async fn with_engine<T: Send + 'static>(
+        &self,
+        action: &str,
+        work: impl FnOnce(Arc<dyn Engine>) -> Result<T, Fault> + Send + 'static,
+    ) -> Result<T, Fault> {
         let engine = self.engine().clone();
-        try_blocking(self.exec(), "opening a replica", move || Machine::open(engine, partition))
-            .await
+        try_blocking(self.exec(), action, move || work(engine)).await
     }
 
     /// Returns the node's background loops.

@@ -39,7 +39,7 @@ impl Groups {
     /// Receives a snapshot. The stream of replies ends when the snapshot is installed, refused or
     /// interrupted.
     pub fn receive_snapshot(self: &Arc<Self>, messages: BoxStream<'static, Envelope>) -> Answers {
-        let (out, answers) = mpsc::channel(2 * WINDOW_CHUNKS);
+        let (out, mut answers) = mpsc::channel(2 * WINDOW_CHUNKS);
         let groups = self.clone();
         tokio::spawn(async move {
             let stopped = groups.stopping.clone();
@@ -52,10 +52,7 @@ impl Groups {
                 let _ = out.send(Err(error)).await;
             }
         });
-        let answers = stream::unfold(answers, |mut answers| async move {
-            answers.recv().await.map(|answer| (answer, answers))
-        });
-        answers.boxed()
+        stream::poll_fn(move |context| answers.poll_recv(context)).boxed()
     }
 }
 
@@ -120,17 +117,12 @@ async fn serve(
 
     let mut staged = timeout(progress_timeout, incoming.staged.lock()).await;
     let Ok(place) = staged.as_mut() else { return session.answer(Down::Busy).await };
-    let received = session.receive(&offer, place).await;
-    match received {
-        Ok(()) => Ok(()),
-        Err(error) => {
-            groups.snapshots.counts.lock().failed += 1;
-            if let Some(staged) = place.as_mut() {
-                staged.used = Instant::now();
-            }
-            Err(error)
+    session.receive(&offer, place).await.inspect_err(|_| {
+        groups.snapshots.counts.lock().failed += 1;
+        if let Some(staged) = place.as_mut() {
+            staged.used = Instant::now();
         }
-    }
+    })
 }
 
 impl Session {

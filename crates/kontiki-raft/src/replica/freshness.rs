@@ -98,13 +98,10 @@ impl Freshness {
         transport: Arc<dyn Transport>,
         applied: watch::Receiver<u64>,
     ) -> Self {
-        let fresh_at = Arc::default();
-        let probed = Arc::default();
-        let probed_unasked_at = Arc::default();
         Self {
-            fresh_at,
-            probed,
-            probed_unasked_at,
+            fresh_at: Arc::default(),
+            probed: Arc::default(),
+            probed_unasked_at: Arc::default(),
             from,
             transport,
             applied,

@@ -23,7 +23,6 @@ use tokio::time::{Duration, Instant};
 
 use crate::adapter::acknowledged::SILENT_AFTER;
 use crate::base::options::LogRetention;
-use crate::log::exec::try_blocking;
 use crate::node::groups::Groups;
 use crate::replica::group::Group;
 
@@ -104,7 +103,6 @@ impl CatchUp {
             return None;
         }
         let disk = groups.config.disk.clone();
-        let engine = groups.engine().clone();
         self.snapshot_bytes.retain(|_, (_, at)| at.elapsed() < ESTIMATE_LASTS);
         let unknown = needs.iter().filter(|need| {
             !need.is_progressing && !self.snapshot_bytes.contains_key(&need.group.partition())
@@ -112,7 +110,7 @@ impl CatchUp {
         let ranges: BTreeMap<_, _> = unknown
             .map(|need| (need.group.partition(), need.group.descriptor().range.clone()))
             .collect();
-        let measured = try_blocking(groups.exec(), "measuring the disk", move || {
+        let measured = groups.with_engine("measuring the disk", move |engine| {
             let free = disk
                 .free_bytes()
                 .map_err(|error| Fault::io("asking how much room the disk has", error))?;

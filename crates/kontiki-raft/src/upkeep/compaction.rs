@@ -29,7 +29,6 @@ use kontiki_storage::log::Footprint;
 use kontiki_types::{CallError, KeyRange, PartitionId, ReplicaId};
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use crate::adapter::acknowledged::SILENT_AFTER;
 use crate::base::dormancy::Dormancy;
@@ -82,7 +81,7 @@ struct Kept {
 }
 
 /// Trims logs periodically until the groups shut down.
-pub(crate) async fn run(groups: Weak<Groups>, dormancy: Dormancy, stopping: CancellationToken) {
+pub(crate) async fn run(groups: Weak<Groups>, dormancy: Dormancy) {
     let mut ages = Ages::default();
     let mut catch_up = CatchUp::default();
     let mut relocation = Relocation::default();
@@ -90,15 +89,9 @@ pub(crate) async fn run(groups: Weak<Groups>, dormancy: Dormancy, stopping: Canc
         let Some(every) = groups.upgrade().map(|groups| groups.trim_interval()) else {
             return;
         };
-        tokio::select! {
-            () = dormancy.pause(every) => {}
-            () = stopping.cancelled() => return,
-        }
+        dormancy.pause(every).await;
         let Some(groups) = groups.upgrade() else { return };
-        tokio::select! {
-            () = tick(&groups, &mut ages, &mut catch_up, &mut relocation) => {}
-            () = stopping.cancelled() => return,
-        }
+        tick(&groups, &mut ages, &mut catch_up, &mut relocation).await;
     }
 }
 

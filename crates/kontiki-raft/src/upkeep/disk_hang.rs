@@ -12,7 +12,6 @@
 use std::sync::Weak;
 
 use tokio::time::Duration;
-use tokio_util::sync::CancellationToken;
 
 use crate::base::dormancy::Dormancy;
 use crate::log::disk_watch::{CHECK_EVERY, DiskHang};
@@ -25,9 +24,10 @@ use crate::replica::step_down::step_down;
 const REFUSES_AFTER: Duration = Duration::from_secs(5);
 
 /// Checks the disk until the node stops.
-pub(crate) async fn run(groups: Weak<Groups>, dormancy: Dormancy, stopping: CancellationToken) {
+pub(crate) async fn run(groups: Weak<Groups>, dormancy: Dormancy) {
     let mut before: Option<DiskHang> = None;
-    while stopping.run_until_cancelled(dormancy.pause(CHECK_EVERY)).await.is_some() {
+    loop {
+        dormancy.pause(CHECK_EVERY).await;
         let Some(groups) = groups.upgrade() else { return };
         let hang = groups.disk.check(groups.engine(), groups.log_reader().disk_reads());
         match (before, hang) {

@@ -11,7 +11,6 @@ use std::sync::Weak;
 use kontiki_storage::log::Record;
 use kontiki_types::PartitionId;
 use tokio::time::{Duration, sleep};
-use tokio_util::sync::CancellationToken;
 
 use crate::log::disk_watch::CHECK_EVERY;
 use crate::node::groups::Groups;
@@ -27,16 +26,13 @@ const IDLE_INTERVALS: u32 = 5;
 const NO_PARTITION: PartitionId = PartitionId(u64::MAX);
 
 /// Probes the disk until the node stops or its log fails permanently.
-pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
+pub(crate) async fn run(groups: Weak<Groups>) {
     let mut idle = 0;
     loop {
         let Some(durable) = groups.upgrade().map(|groups| groups.queue.durable()) else {
             return;
         };
-        tokio::select! {
-            () = sleep(PROBE_EVERY) => {}
-            () = stopping.cancelled() => return,
-        }
+        sleep(PROBE_EVERY).await;
         let Some(groups) = groups.upgrade() else { return };
         let queue = &groups.queue;
         idle = if queue.durable() == durable { idle + 1 } else { 0 };
@@ -54,7 +50,6 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
                     if synced.is_err() && queue.has_ended() { return }
                 }
                 () = wake_if_slow => {}
-                () = stopping.cancelled() => return,
             }
         }
     }

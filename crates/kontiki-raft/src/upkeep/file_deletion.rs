@@ -4,8 +4,6 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use tokio_util::sync::CancellationToken;
-
 use crate::base::dormancy::Dormancy;
 use crate::log::exec::run_blocking;
 use crate::node::groups::Groups;
@@ -19,13 +17,10 @@ const PIECE_EVERY: Duration = Duration::from_millis(100);
 const RETRY_AFTER: Duration = Duration::from_secs(60);
 
 /// Polls the engine until the node stops.
-pub(crate) async fn run(groups: Weak<Groups>, dormancy: Dormancy, stopping: CancellationToken) {
+pub(crate) async fn run(groups: Weak<Groups>, dormancy: Dormancy) {
     let mut wait = ASK_EVERY;
     loop {
-        tokio::select! {
-            () = dormancy.pause(wait) => {}
-            () = stopping.cancelled() => return,
-        }
+        dormancy.pause(wait).await;
         let Some(groups) = groups.upgrade() else { return };
         let engine = Arc::clone(groups.engine());
         // If the executor is gone, the node is shutting down.

@@ -121,15 +121,14 @@ impl Compactor {
         let before = std::mem::take(&mut self.parts);
         for group in groups.all() {
             let (from, to) = schema::data(&group.descriptor().range);
-            let engine = groups.engine().clone();
-            let horizon = engine.horizons().in_effect(&from);
+            let horizon = groups.engine().horizons().in_effect(&from);
             if horizon == Version::ZERO {
                 continue;
             }
 
-            for part in
-                try_blocking(groups.exec(), REMOVING, move || engine.parts(&from, &to, PART_BYTES))
-                    .await?
+            for part in groups
+                .with_engine(REMOVING, move |engine| engine.parts(&from, &to, PART_BYTES))
+                .await?
             {
                 let candidate = Candidate { part, horizon, is_disk_full: groups.is_disk_full() };
                 let unchanged =

@@ -26,7 +26,6 @@ use std::sync::{Arc, Weak};
 use kontiki_types::{NodeId, ReplicaId, encoding};
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Duration, Instant, sleep};
-use tokio_util::sync::CancellationToken;
 
 use crate::base::codec;
 use crate::base::dormancy::Dormancy;
@@ -43,19 +42,17 @@ use crate::node::heartbeat_wire::{
 use crate::replica::group::Group;
 
 /// Sends heartbeats until the groups shut down.
-pub(crate) async fn run(groups: Weak<Groups>, dormancy: Dormancy, stopping: CancellationToken) {
+pub(crate) async fn run(groups: Weak<Groups>, dormancy: Dormancy) {
     let mut was_late = false;
-    while stopping.run_until_cancelled(dormancy.until_awake()).await.is_some() {
+    loop {
+        dormancy.until_awake().await;
         let Some(every) =
             groups.upgrade().map(|groups| groups.config.options.quiescent_heartbeat())
         else {
             return;
         };
         let begun = Instant::now();
-        tokio::select! {
-            () = sleep(every) => {}
-            () = stopping.cancelled() => return,
-        }
+        sleep(every).await;
         let Some(groups) = groups.upgrade() else { return };
         // After a pause of the whole process, the messages that arrived in the meantime are still
         // unread, so no leader can be considered silent yet.

@@ -30,11 +30,9 @@ use kontiki_storage::engine::Engine;
 use kontiki_storage::schema;
 use kontiki_types::{Fault, KeyRange, PartitionId, Version};
 use tokio::time::{Instant, sleep, timeout};
-use tokio_util::sync::CancellationToken;
 
 use super::garbage::{Compactor, PART_BYTES, REMOVING};
 use crate::base::options::HistoryOptions;
-use crate::log::exec::try_blocking;
 use crate::node::groups::Groups;
 use crate::replica::group::Group;
 
@@ -64,23 +62,17 @@ fn round(options: &HistoryOptions) -> Duration {
 }
 
 /// Collects garbage until the groups shut down.
-pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
+pub(crate) async fn run(groups: Weak<Groups>) {
     let mut reclaimer = Reclaimer::default();
     // The first rounds start early and at short intervals, because the previous process may have
     // left much garbage, and the first leaders take a while to be elected.
     let Some(node) = groups.upgrade().map(|groups| groups.node()) else { return };
     let mut wait = Duration::from_millis(node.staggered(ROUND_MS_MIN));
     loop {
-        tokio::select! {
-            () = sleep(wait) => {}
-            () = stopping.cancelled() => return,
-        }
+        sleep(wait).await;
         let Some(groups) = groups.upgrade() else { return };
         wait = round(&groups.config.history).min(wait * 2);
-        tokio::select! {
-            () = reclaimer.round(&groups) => {}
-            () = stopping.cancelled() => return,
-        }
+        reclaimer.round(&groups).await;
     }
 }
 
@@ -178,13 +170,13 @@ impl Reclaimer {
         {
             return true;
         }
-        let engine = groups.engine().clone();
         let descriptor = group.descriptor();
         let limit = retention_limit(groups);
-        let found = try_blocking(groups.exec(), REMOVING, move || {
-            finds_record_upto(&*engine, &descriptor.range, limit)
-        })
-        .await;
+        let found = groups
+            .with_engine(REMOVING, move |engine| {
+                finds_record_upto(&*engine, &descriptor.range, limit)
+            })
+            .await;
         found.unwrap_or_else(|fault| {
             tracing::debug!(
                 partition = %group.partition(),

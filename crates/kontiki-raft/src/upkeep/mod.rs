@@ -17,6 +17,7 @@ mod tombstones;
 
 use std::sync::Arc;
 
+use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use kontiki_types::Fault;
 
@@ -39,19 +40,21 @@ impl Groups {
 
     async fn recover_and_run(config: GroupsConfig) -> Result<Arc<Self>, Fault> {
         let groups = Self::recover(config).await?;
-        let loops = groups.loops();
         let weak = || Arc::downgrade(&groups);
         let dormancy = || groups.dormancy().clone();
-        let stopping = || groups.stopping.clone();
-        loops.spawn("following splits and merges", Self::follow_range_changes(weak(), stopping()));
-        loops.spawn("trimming the log", compaction::run(weak(), dormancy(), stopping()));
-        loops.spawn("removing old versions", history::run(weak(), stopping()));
-        loops.spawn("removing deleted keys", tombstones::run(weak(), dormancy(), stopping()));
-        loops.spawn("detecting disk hangs", disk_hang::run(weak(), dormancy(), stopping()));
-        loops.spawn("probing the disk", disk_probe::run(weak(), stopping()));
-        loops
-            .spawn("heartbeats of idle partitions", heartbeat::run(weak(), dormancy(), stopping()));
-        loops.spawn("deleting obsolete files", file_deletion::run(weak(), dormancy(), stopping()));
+        groups.spawn("following splits and merges", Self::follow_range_changes(weak()));
+        groups.spawn("trimming the log", compaction::run(weak(), dormancy()));
+        groups.spawn("removing old versions", history::run(weak()));
+        groups.spawn("removing deleted keys", tombstones::run(weak(), dormancy()));
+        groups.spawn("detecting disk hangs", disk_hang::run(weak(), dormancy()));
+        groups.spawn("probing the disk", disk_probe::run(weak()));
+        groups.spawn("heartbeats of idle partitions", heartbeat::run(weak(), dormancy()));
+        groups.spawn("deleting obsolete files", file_deletion::run(weak(), dormancy()));
         Ok(groups)
+    }
+
+    /// Starts a loop that is dropped when the node stops.
+    fn spawn(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
+        self.loops().spawn(name, self.stopping.clone().run_until_cancelled_owned(work).map(drop));
     }
 }

@@ -11,11 +11,9 @@ use std::time::Duration;
 
 use kontiki_types::Fault;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use super::garbage::PART_BYTES;
 use crate::base::dormancy::Dormancy;
-use crate::log::exec::try_blocking;
 use crate::node::groups::Groups;
 
 /// How often the engine is polled for a range to check for tombstones or to compact. The poll does
@@ -33,18 +31,12 @@ const RETRY_AFTER: Duration = Duration::from_secs(60);
 const REMOVING: &str = "removing deleted keys";
 
 /// Runs until the node stops.
-pub(crate) async fn run(groups: Weak<Groups>, dormancy: Dormancy, stopping: CancellationToken) {
+pub(crate) async fn run(groups: Weak<Groups>, dormancy: Dormancy) {
     let mut wait = ASK_EVERY;
     loop {
-        tokio::select! {
-            () = dormancy.pause(wait) => {}
-            () = stopping.cancelled() => return,
-        }
+        dormancy.pause(wait).await;
         let (Some(groups), began) = (groups.upgrade(), Instant::now()) else { return };
-        let swept = tokio::select! {
-            swept = sweep_next(&groups) => swept,
-            () = stopping.cancelled() => return,
-        };
+        let swept = sweep_next(&groups).await;
         if let Some(fault) = groups.failures().first("sweeping", None, &swept) {
             tracing::warn!(
                 %fault,
@@ -66,8 +58,7 @@ pub(super) async fn sweep_next(groups: &Groups) -> Result<(), Fault> {
     // ranges do not displace waiting ones.
     if horizons.due_sweep().is_none() && horizons.is_probe_due() {
         groups.dormancy().wake();
-        let engine = groups.engine().clone();
-        try_blocking(groups.exec(), REMOVING, move || engine.horizons().probe(&*engine)).await?;
+        groups.with_engine(REMOVING, move |engine| engine.horizons().probe(&*engine)).await?;
     }
 
     if horizons.due_sweep().is_none() {
@@ -79,17 +70,13 @@ pub(super) async fn sweep_next(groups: &Groups) -> Result<(), Fault> {
     // created before the flush finishes still pins the old horizons, so check again afterwards.
     groups.flush().await?;
     let Some(sweep) = horizons.due_sweep() else { return Ok(()) };
-    let engine = groups.engine().clone();
     let range = sweep.clone();
-    for part in try_blocking(groups.exec(), REMOVING, move || {
-        engine.parts(&range.from, &range.to, PART_BYTES)
-    })
-    .await?
+    for part in groups
+        .with_engine(REMOVING, move |engine| engine.parts(&range.from, &range.to, PART_BYTES))
+        .await?
     {
-        let engine = groups.engine().clone();
         let compacted =
-            try_blocking(groups.exec(), REMOVING, move || engine.compact(&part.from, &part.to))
-                .await;
+            groups.with_engine(REMOVING, move |engine| engine.compact(&part.from, &part.to)).await;
         compacted.inspect_err(|fault| groups.note_fault(fault))?;
         groups.note_reclaim();
     }

@@ -19,7 +19,6 @@ use kontiki_types::{Fault, PartitionId, ReplicaId, limits};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
-use tokio_util::sync::CancellationToken;
 
 use super::Groups;
 use crate::adapter::state_machine::RangeChange;
@@ -78,15 +77,13 @@ impl Children {
 impl Groups {
     /// Handles splits and merges until the groups stop. Each gets its own task, so none waits for
     /// another's flush.
-    pub(crate) async fn follow_range_changes(groups: Weak<Self>, stopping: CancellationToken) {
+    pub(crate) async fn follow_range_changes(groups: Weak<Self>) {
         let Some(mut range_change_receiver) =
             groups.upgrade().and_then(|groups| groups.children.range_change_receiver.lock().take())
         else {
             return;
         };
-        while let Some(Some(change)) =
-            stopping.run_until_cancelled(range_change_receiver.recv()).await
-        {
+        while let Some(change) = range_change_receiver.recv().await {
             let Some(groups) = groups.upgrade() else { return };
             tokio::spawn(async move {
                 match change {

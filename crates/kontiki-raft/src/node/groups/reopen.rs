@@ -65,9 +65,9 @@ impl Groups {
 
     async fn reopen(&self) -> Result<Vec<Group>, Fault> {
         let _one_at_a_time = self.creating.lock_all().await;
-        let engine = self.engine().clone();
-        let health = run_blocking(self.exec(), move || engine.health()).await;
-        let health = health.ok_or_else(|| executor_gone("asking for the health of the engine"))?;
+        let health = self
+            .with_engine("asking for the health of the engine", |engine| Ok(engine.health()))
+            .await?;
         if let Health::Ill(fault) | Health::Stuck(fault) = &health {
             self.queue.preallocation.note_fault(fault);
         }
@@ -115,10 +115,8 @@ impl Groups {
         }
 
         if stuck.is_some() {
-            let engine = self.engine().clone();
             let opened =
-                try_blocking(self.exec(), "opening the engine again", move || engine.reopen())
-                    .await;
+                self.with_engine("opening the engine again", |engine| engine.reopen()).await;
             *self.closed.lock() = opened.as_ref().err().cloned();
             if let Some(fault) = self.failures.first("reopening the engine", None, &opened) {
                 tracing::error!(%fault, "the node serves nothing: its data cannot be opened again");

@@ -64,9 +64,8 @@ impl Groups {
         }
 
         self.forget_predecessor(partition, replica).await?;
-        let engine = self.engine().clone();
         let changing = self.replicas.clone().lock_owned().await;
-        let made = try_blocking(self.exec(), "creating a replica", move || {
+        let made = self.with_engine("creating a replica", move |engine| {
             let _changing = changing;
             let machine = match Machine::open(engine.clone(), partition)? {
                 Some(machine) => machine,
@@ -92,16 +91,15 @@ impl Groups {
         partition: PartitionId,
         replica: ReplicaId,
     ) -> Result<(), Fault> {
-        let engine = self.engine().clone();
-        let look = move || {
+        let found = self.with_engine("looking for a removed replica", move |engine| {
             let succeeds = Machine::tombstone(engine.as_ref(), partition)?
                 .is_some_and(|removed| removed < replica)
                 && !Machine::list(engine.as_ref())?.contains(&partition);
             // The removal must be durable first, so that the old replica cannot reappear without
             // its vote after a crash.
             if succeeds { engine.flush().map(|_| true) } else { Ok(false) }
-        };
-        if try_blocking(self.exec(), "looking for a removed replica", look).await? {
+        });
+        if found.await? {
             self.forget(partition).await?;
         }
         Ok(())
@@ -200,10 +198,10 @@ impl Groups {
         let left: Vec<PartitionId> =
             self.recovered.lock().keys().copied().filter(|group| !held.contains(group)).collect();
         for group in left {
-            let engine = self.engine().clone();
-            let look =
-                move || Machine::tombstone(engine.as_ref(), group).map(|found| found.is_some());
-            if try_blocking(self.exec(), "looking for a removed replica", look).await? {
+            let found = self.with_engine("looking for a removed replica", move |engine| {
+                Machine::tombstone(engine.as_ref(), group).map(|found| found.is_some())
+            });
+            if found.await? {
                 self.forget(group).await?;
             }
         }

@@ -25,7 +25,7 @@ pub(super) fn register(registry: &mut Registry, groups: &Groups) {
             "data_compaction_debt_bytes",
             "Bytes that the storage engine has yet to compact; while it does, writes and a restart \
              are slower",
-            groups.compaction_debt_bytes(),
+            groups.engine_stats().compaction_debt_bytes,
         ),
         ("snapshots_sending", "Snapshots being sent", snapshots.sending),
         ("snapshots_receiving", "Snapshots being received", snapshots.receiving),
