@@ -53,7 +53,7 @@ pub use log::disk_watch::DiskHang;
 pub use log::exec::{Exec, run_blocking};
 pub use log::writer::LogWriter;
 pub use node::groups::{Groups, GroupsConfig, LogStats};
-pub use node::offline::{FoundReplica, LogEnd, Looked, Offline, Salvaged, VoterSets};
+pub use node::offline::{FoundReplica, LogEnd, Offline, Salvaged, VoterSets};
 pub use replica::claims::Claim;
 pub use replica::group::Group;
 pub use replica::membership::{GroupMembership, MembershipSeen};

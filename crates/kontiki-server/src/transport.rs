@@ -15,6 +15,7 @@
 //! silently.
 
 use std::collections::{HashMap, HashSet};
+use std::mem::DropGuard;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
@@ -343,22 +344,6 @@ fn late(to: NodeId, within: Duration) -> TransportError {
     TransportError::Timeout(format!("{to} did not answer within {} ms", within.as_millis()))
 }
 
-/// Lives as long as a connection to a node, and reports its closing when dropped.
-struct Connected {
-    to: NodeId,
-    ended: Sender<NodeId>,
-    disrupted: Disrupted,
-}
-
-impl Drop for Connected {
-    fn drop(&mut self) {
-        self.disrupted.note(self.to);
-        // A failed send is harmless. If there is no receiver, this node is stopping. If the queue
-        // is full, the election timeout still detects a dead peer.
-        let _ = self.ended.try_send(self.to);
-    }
-}
-
 /// Creates a channel that connects on first use and reconnects after a failure. Each closed
 /// connection is reported to `ended`, and each closed or failed one to `disrupted`.
 fn channel(
@@ -392,7 +377,12 @@ fn channel(
             let io = connected.inspect_err(|_| disrupted.note(to))?;
 
             let connection = Monitored::client(io, activity, KEEP_ALIVE);
-            let connected = Connected { to, ended, disrupted };
+            let connected = DropGuard::new((), move |()| {
+                disrupted.note(to);
+                // A failed send is harmless. If there is no receiver, this node is stopping. If the
+                // queue is full, the election timeout still detects a dead peer.
+                let _ = ended.try_send(to);
+            });
             let connection =
                 InspectWriter::new(connection, move |bytes: &[u8]| sent.note_sent(bytes.len()));
             Ok::<_, std::io::Error>(TokioIo::new(InspectReader::new(

@@ -9,8 +9,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki::admin::PartitionId;
 use kontiki::admin::offline::Survivor;
+use kontiki::admin::{KeyRange, NamespaceId, PartitionId};
 use kontiki::env::Env;
 use kontiki::error::Fault;
 use kontiki::{Bytes, Client, ErrorKind, Lifetime, WriteBatch};
@@ -138,10 +138,14 @@ fn rows(dir: &Path) -> BTreeMap<Bytes, (Bytes, Option<Lifetime>)> {
         .expect("lists")
         .into_iter()
         .filter(|partition| *partition != PartitionId::SYSTEM);
-    let rows = partitions
-        .flat_map(|partition| survivor.replay(partition).expect("replays").rows().with_lifetimes());
+    let rows = partitions.flat_map(|partition| {
+        survivor
+            .replay(partition)
+            .expect("replays")
+            .rows_of_all(&KeyRange::namespace(NamespaceId::DEFAULT))
+    });
     rows.map(|row| row.expect("reads"))
-        .map(|(key, value, lifetime)| (key, (value, lifetime)))
+        .map(|(_, key, value, lifetime)| (key, (value, lifetime)))
         .collect()
 }
 

@@ -6,7 +6,8 @@ use std::time::Duration;
 use futures::TryStreamExt as _;
 use kontiki::admin::offline::{Loader, Survivor};
 use kontiki::admin::{
-    ChangesOptions, NamespaceId, PartitionMap, QuotaChange, Role, SettingsChange, SplitLimit, key,
+    ChangesOptions, KeyRange, NamespaceId, PartitionMap, QuotaChange, Role, SettingsChange,
+    SplitLimit, key,
 };
 use kontiki::env::Env;
 use kontiki::{
@@ -210,9 +211,10 @@ async fn nodes_that_join_later_and_a_recovery_get_the_loaded_rows() {
         let survivor = Survivor::open(&Env::production(), &data(id)).expect("opens");
         let mut found = State::new();
         for partition in survivor.partitions().expect("lists") {
-            found.extend(
-                survivor.replay(partition).expect("replays").rows().map(|row| row.expect("a row")),
-            );
+            let replayed = survivor.replay(partition).expect("replays");
+            let rows =
+                replayed.rows_of_all(&KeyRange::namespace(DEFAULT)).map(|row| row.expect("a row"));
+            found.extend(rows.map(|(_, key, value, _)| (key, value)));
         }
         found
     };

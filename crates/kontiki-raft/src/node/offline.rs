@@ -92,9 +92,6 @@ pub struct FoundReplica {
     pub finding: Option<Finding>,
 }
 
-/// Each partition on the disk, with its replica or the reason why it cannot be read.
-pub type Looked<E> = Vec<(PartitionId, Result<FoundReplica, E>)>;
-
 /// The log and the engine of a stopped node.
 pub struct Offline {
     engine: Arc<dyn Engine>,
@@ -115,15 +112,6 @@ impl Offline {
         let (log, recovered) =
             open_log(disk, store, options, false, &Machine::list(engine.as_ref())?)?;
         Ok(Self { engine, reader: log.reader(), recovered, log })
-    }
-
-    /// Returns all replicas by partition, with a fault for each one that cannot be read.
-    pub fn replicas(&self) -> Result<Looked<Fault>, Fault> {
-        Ok(self
-            .partitions()?
-            .into_iter()
-            .map(|partition| (partition, self.found(partition)))
-            .collect())
     }
 
     /// Returns the partitions that the engine currently contains.

@@ -15,11 +15,8 @@ fn found(node: &TestNode) -> FoundReplica {
     let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
     let offline = Offline::open(disk, StoreId([node.id.0 as u8; 16]), options, node.engine.clone())
         .expect("opens what a node has left");
-    let mut replicas = offline.replicas().expect("lists");
-    assert_eq!(replicas.len(), 1);
-    let (partition, replica) = replicas.remove(0);
-    assert_eq!(partition, PARTITION);
-    replica.expect("readable")
+    assert_eq!(offline.partitions().expect("lists"), [PARTITION]);
+    offline.found(PARTITION).expect("readable")
 }
 
 #[test]

@@ -112,27 +112,8 @@ pub trait Listener: Send + 'static {
 pub struct Accepted {
     /// The byte stream.
     pub io: Box<dyn Io>,
-    /// The remote end.
-    pub peer: ConnectedPeer,
-}
-
-/// The other end of a connection.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ConnectedPeer {
-    /// Its address, `host:port`.
-    pub addr: String,
-    /// The identity that the peer has proven.
-    pub identity: PeerIdentity,
-}
-
-/// The identity that a peer has proven to the listener. It does not reflect TLS certificates,
-/// because the TLS handshake happens after the listener has accepted the connection.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum PeerIdentity {
-    /// The peer was not asked to prove its identity.
-    #[default]
-    Unknown,
+    /// The address of the remote end, `host:port`.
+    pub peer: String,
 }
 
 /// Opens data directories. Its methods block, so call them through [`Exec`].
@@ -235,7 +216,7 @@ impl Listener for TcpAccept {
             let (stream, from) = self.0.accept().await?;
             // Disable Nagle's algorithm, which would delay small responses.
             stream.set_nodelay(true)?;
-            let peer = ConnectedPeer { addr: from.to_string(), identity: PeerIdentity::Unknown };
+            let peer = from.to_string();
             Ok(Accepted { io: Box::new(stream), peer })
         }
         .boxed()

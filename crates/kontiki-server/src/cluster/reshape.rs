@@ -56,6 +56,11 @@ impl<'a> Repartitioner<'a> {
         Ok(Self { this, system, client: this.network.client(this.network.allow(STEP_TIMEOUT, 5))? })
     }
 
+    /// Reads what the system partition holds now.
+    async fn held(&self) -> Result<SystemState, Fault> {
+        self.this.system.read(self.system).await
+    }
+
     /// Waits for any split or merge in progress, and checks that the map still contains the
     /// descriptors in `seen`.
     async fn turn(
@@ -63,7 +68,7 @@ impl<'a> Repartitioner<'a> {
         seen: &[&Descriptor],
     ) -> Result<(MutexGuard<'a, ()>, SystemState), CallError> {
         let turn = self.this.repartitioning.begin_reshape().await;
-        let held = self.this.system.read(self.system).await?;
+        let held = self.held().await?;
         match seen.iter().find(|seen| held.map.get(seen.id) != Some(seen)) {
             Some(changed) => Err(has_changed(changed.id)),
             None => Ok((turn, held)),
@@ -125,7 +130,7 @@ impl<'a> Repartitioner<'a> {
     /// Ensures that no partition id up to `id` is allocated again, and applies `ops` in the same
     /// write.
     async fn take_id(&self, id: PartitionId, mut ops: Vec<Op<Bytes>>) -> Result<(), CallError> {
-        let partitioning = self.this.system.read(self.system).await?.partitioning;
+        let partitioning = self.held().await?.partitioning;
         if partitioning.next > Some(id) {
             return Err(CallError::unavailable("another split happened first; ask again"));
         }

@@ -14,7 +14,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use kontiki_raft::Offline;
-pub use kontiki_raft::{FoundReplica, LogEnd, Looked, Salvaged, VoterSets};
+pub use kontiki_raft::{FoundReplica, LogEnd, Salvaged, VoterSets};
 use kontiki_storage::disk::Disk;
 use kontiki_storage::engine::{Engine, RocksOptions};
 use kontiki_storage::log::{LogOptions, SalvagedLog};
@@ -22,7 +22,7 @@ use kontiki_storage::machine::{Machine, MachineReader};
 use kontiki_storage::system;
 use kontiki_storage::system::membership::{read_cluster_replicas, read_namespace_replicas};
 pub use kontiki_storage::system::partitioning::Partitioning;
-use kontiki_types::access::{Policy, Rules};
+use kontiki_types::access::Policy;
 use kontiki_types::lease::{Expiring, Lifetime};
 use kontiki_types::limits::{SCAN_PAGE_BYTES_MAX, SCAN_ROWS_MAX};
 use kontiki_types::pinned::{self, Pair, Query};
@@ -106,23 +106,9 @@ impl Survivor {
         &self.identity
     }
 
-    /// Returns the directory's copy of the access rules. Blocking.
-    pub fn rules(&self) -> Result<Rules, Error> {
-        Ok(self.policy()?.rules().clone())
-    }
-
     /// Returns the directory's copy of the access rules and namespaces. Blocking.
     pub fn policy(&self) -> Result<Policy, Error> {
         super::rules::read_enforced(self.dir.as_ref())
-    }
-
-    /// Returns the directory's replicas, with an error for each one that cannot be read.
-    pub fn replicas(&self) -> Result<Looked<Error>, Error> {
-        let found = self.offline.replicas()?;
-        Ok(found
-            .into_iter()
-            .map(|(partition, found)| (partition, found.map_err(Error::from)))
-            .collect())
     }
 
     /// Returns the partitions that the directory currently holds. A replay adds the children of
@@ -259,32 +245,27 @@ impl Replayed {
         Ok(system::read_map(&self.reader)?)
     }
 
-    /// Returns the rows of the namespace `default` at the newest version, with user keys, in key
-    /// order.
-    pub fn rows(self) -> Rows {
-        self.rows_in(&KeyRange::all())
-    }
-
-    /// Returns the rows of the namespace `default` in this range of internal keys.
-    pub fn rows_in(self, keys: &KeyRange) -> Rows {
-        self.rows_of(&keys.intersect(&KeyRange::namespace(NamespaceId::DEFAULT)))
-    }
-
-    /// Like [`Replayed::rows_in`], for all namespaces. Each row comes with its namespace and its
-    /// TTL or lease, if any.
-    pub fn rows_of_all(
-        self,
-        keys: &KeyRange,
-    ) -> impl Iterator<Item = Result<(NamespaceId, Bytes, Bytes, Option<Lifetime>), Error>> {
-        let mut rows = self
-            .rows_of(&keys.intersect(&KeyRange::new(key::internal(NamespaceId::DEFAULT, b""), "")));
-        std::iter::from_fn(move || {
-            let row = rows.next()?;
-            Some(
-                row.map(|(key, value)| (rows.lifetimes.remove(&key), key, value))
-                    .map(|(end, key, value)| (rows.namespace, key, value, end)),
-            )
-        })
+    /// Returns the users' rows within the internal `keys`, in key order. Each comes with its
+    /// namespace and its TTL or lease, if any.
+    pub fn rows_of_all(self, keys: &KeyRange) -> Rows {
+        let of_users = KeyRange::new(key::internal(NamespaceId::DEFAULT, b""), "");
+        let range = self.reader.descriptor().range.intersect(&keys.intersect(&of_users));
+        let at = self.reader.clock();
+        let left = (!range.is_empty()).then_some(range);
+        let ttl_clock_ms = {
+            let expiry = self.reader.ends();
+            let table = expiry.lock();
+            table.led_ms() + table.uncounted_ms(self.opened_ms, table.led_ms())
+        };
+        Rows {
+            reader: self.reader,
+            at,
+            ttl_clock_ms,
+            left,
+            page: VecDeque::new(),
+            namespace: NamespaceId::DEFAULT,
+            lifetimes: BTreeMap::new(),
+        }
     }
 
     /// Returns the key-value pairs of a pinned partition, in key order.
@@ -317,26 +298,6 @@ impl Replayed {
             )
         })
     }
-
-    fn rows_of(self, keys: &KeyRange) -> Rows {
-        let range = self.reader.descriptor().range.intersect(keys);
-        let at = self.reader.clock();
-        let left = (!range.is_empty()).then_some(range);
-        let ttl_clock_ms = {
-            let expiry = self.reader.ends();
-            let table = expiry.lock();
-            table.led_ms() + table.uncounted_ms(self.opened_ms, table.led_ms())
-        };
-        Rows {
-            reader: self.reader,
-            at,
-            ttl_clock_ms,
-            left,
-            page: VecDeque::new(),
-            namespace: NamespaceId::DEFAULT,
-            lifetimes: BTreeMap::new(),
-        }
-    }
 }
 
 /// The rows of one replica, without those whose TTL has passed.
@@ -354,20 +315,6 @@ pub struct Rows {
 }
 
 impl Rows {
-    /// Adds each row's remaining TTL or its lease, if it has one. A copy without them would keep
-    /// such rows forever.
-    pub fn with_lifetimes(
-        mut self,
-    ) -> impl Iterator<Item = Result<(Bytes, Bytes, Option<Lifetime>), Error>> {
-        std::iter::from_fn(move || {
-            let row = self.next()?;
-            Some(
-                row.map(|(key, value)| (self.lifetimes.remove(&key), key, value))
-                    .map(|(end, key, value)| (key, value, end)),
-            )
-        })
-    }
-
     fn next_page(&mut self, range: KeyRange) -> Result<(), Error> {
         let end = range.end.clone();
         let scan = Scan {
@@ -423,13 +370,14 @@ fn not_refused(error: CallError) -> Error {
 }
 
 impl Iterator for Rows {
-    /// Key and value.
-    type Item = Result<(Bytes, Bytes), Error>;
+    type Item = Result<(NamespaceId, Bytes, Bytes, Option<Lifetime>), Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
             if let Some(Row { key, value, .. }) = self.page.pop_front() {
-                return Some(Ok((key.slice(key::NAMESPACE_PREFIX_BYTES..), value)));
+                let key = key.slice(key::NAMESPACE_PREFIX_BYTES..);
+                let lifetime = self.lifetimes.remove(&key);
+                return Some(Ok((self.namespace, key, value, lifetime)));
             }
             let range = self.left.take()?;
             if let Err(error) = self.next_page(range) {

@@ -1,7 +1,6 @@
 //! `kontiki.v1.Peer`: Raft messages from other nodes. `Groups` checks the ids in each message
 //! before anything else.
 
-use std::pin::Pin;
 use std::sync::Arc;
 
 use futures::stream::{self, BoxStream};
@@ -84,12 +83,12 @@ impl Sender {
 }
 
 /// A stream of responses.
-type Envelopes = Pin<Box<dyn Stream<Item = Result<v1::Envelope, Status>> + Send>>;
+type Envelopes = BoxStream<'static, Result<v1::Envelope, Status>>;
 
 implement!(
     #[async_trait]
     impl Peer for PeerService {
-        type ConverseStream = Pin<Box<dyn Stream<Item = Result<v1::PeerAnswers, Status>> + Send>>;
+        type ConverseStream = BoxStream<'static, Result<v1::PeerAnswers, Status>>;
         type AppendStream = Envelopes;
         type SnapshotStream = Self::AppendStream;
 

@@ -384,16 +384,11 @@ async fn ask_patiently(env: &Env, own: &Applicant, others: &[String]) -> Vec<Ans
         keep_alive_timeout: MEMBERS_TIMEOUT,
         ..ClientOptions::default()
     };
-    let mut asked = FuturesUnordered::new();
+    let mut asked: FuturesUnordered<_> = others
+        .iter()
+        .map(|addr| belonging::ask_at(&env.dial, addr, patient, MEMBERS_TIMEOUT))
+        .collect();
     let mut answers = Vec::new();
-    for addr in others {
-        asked.push(async move {
-            let (status, map) =
-                belonging::ask(&remote(&env.dial, addr, None, patient).ok()?, MEMBERS_TIMEOUT)
-                    .await?;
-            Some(Answer::new(addr, &status, &map))
-        });
-    }
     while decide(Holding::Nothing(own), &answers) != Decision::Replace
         && let Some(answer) = asked.next().await
     {
@@ -481,10 +476,17 @@ struct Requests<'a> {
 
 impl<'a> Requests<'a> {
     fn new(env: &'a Env, addrs: &'a [String], join: Join, retry_policy: RetryPolicy) -> Self {
-        let since = Instant::now();
-        let logged = BTreeSet::new();
-        let last = String::new();
-        Self { env, addrs, join, retry_policy, since, logged, last, is_held_back: false, rounds: 0 }
+        Self {
+            env,
+            addrs,
+            join,
+            retry_policy,
+            since: Instant::now(),
+            logged: BTreeSet::new(),
+            last: String::new(),
+            is_held_back: false,
+            rounds: 0,
+        }
     }
 
     fn pause(&self) -> Duration {

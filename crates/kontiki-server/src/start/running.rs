@@ -287,29 +287,6 @@ fn release(this: &ThisNode) {
     this.network.set_client(None);
 }
 
-/// Marks the node as stopped if its runtime shuts down before the node is stopped. Clients in use
-/// on other runtimes then get an error immediately, and keep no files open.
-struct Unstopped {
-    this: ThisNode,
-}
-
-impl Unstopped {
-    /// Keeps this guard alive in the node's runtime until the node stops.
-    async fn stay(self) {
-        self.this.stopping.cancelled().await;
-    }
-}
-
-impl Drop for Unstopped {
-    fn drop(&mut self) {
-        if !self.this.stopping.is_cancelled() {
-            refuse_new_work(&self.this);
-            self.this.aborting.cancel();
-            release(&self.this);
-        }
-    }
-}
-
 fn refuse_new_work(this: &ThisNode) {
     this.admission.close();
     this.stopping.cancel();
@@ -317,7 +294,16 @@ fn refuse_new_work(this: &ThisNode) {
 
 impl Running {
     pub(crate) fn new(this: ThisNode, ground: Ground, alive: Alive) -> Self {
-        let tasks = vec![tokio::spawn(Unstopped { this: this.clone() }.stay())];
+        // Marks the node as stopped if its runtime shuts down before the node is stopped. Clients
+        // in use on other runtimes then get an error immediately, and keep no files open.
+        let unstopped = std::mem::DropGuard::new(this.clone(), |this| {
+            if !this.stopping.is_cancelled() {
+                refuse_new_work(&this);
+                this.aborting.cancel();
+                release(&this);
+            }
+        });
+        let tasks = vec![tokio::spawn(async move { unstopped.stopping.cancelled().await })];
         Self { this, tasks, ground, runtime: Handle::current(), alive }
     }
 

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
+use std::mem::DropGuard;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,15 +21,6 @@ pub(crate) struct PausedStreams {
     /// The last sequence number given to a stream, and the streams that are still paused. Dropping
     /// a stream's sender evicts that stream.
     streams: Mutex<(u64, BTreeMap<u64, oneshot::Sender<()>>)>,
-}
-
-/// Counts a stream as paused until this value is dropped.
-struct Paused<'a>(&'a PausedStreams, u64);
-
-impl Drop for Paused<'_> {
-    fn drop(&mut self) {
-        self.0.streams.lock().1.remove(&self.1);
-    }
 }
 
 impl PausedStreams {
@@ -47,7 +39,9 @@ impl PausedStreams {
             if streams.len() > self.max {
                 streams.pop_first();
             }
-            Paused(self, *last)
+            DropGuard::new(*last, |number| {
+                self.streams.lock().1.remove(&number);
+            })
         };
         let _ = evicted.await;
     }

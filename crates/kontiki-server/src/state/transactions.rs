@@ -2,6 +2,7 @@
 //! resolver (`txn/resolver.rs`) share this state. None of it survives a restart, and none needs to.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::DropGuard;
 use std::sync::Arc;
 
 use kontiki_types::PartitionId;
@@ -27,24 +28,17 @@ pub(crate) struct Transactions {
     first_seen: Mutex<Arc<FirstSeen>>,
 }
 
-/// Keeps the transaction resolvers from aborting an attempt, until this value is dropped.
-pub(crate) struct Preparing<'n>(&'n Transactions, TxnId);
-
-impl Drop for Preparing<'_> {
-    fn drop(&mut self) {
-        let mut preparing = self.0.preparing.lock();
-        if let Some(at) = preparing.iter().position(|id| *id == self.1) {
-            preparing.swap_remove(at);
-        }
-    }
-}
-
 impl Transactions {
     /// Records that a coordinator is waiting for the votes on a large transaction. Its locks may be
-    /// old, but are not abandoned.
-    pub(crate) fn begin_preparing(&self, txn: TxnId) -> Preparing<'_> {
+    /// old, but the resolvers must not abort it until the returned guard is dropped.
+    pub(crate) fn begin_preparing(&self, txn: TxnId) -> impl Drop {
         self.preparing.lock().push(txn);
-        Preparing(self, txn)
+        DropGuard::new(txn, |txn| {
+            let mut preparing = self.preparing.lock();
+            if let Some(at) = preparing.iter().position(|id| *id == txn) {
+                preparing.swap_remove(at);
+            }
+        })
     }
 
     pub(crate) fn is_preparing(&self, txn: &TxnId) -> bool {

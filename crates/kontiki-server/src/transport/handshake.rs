@@ -121,10 +121,10 @@ impl Acceptor {
                     if error.kind() == io::ErrorKind::PermissionDenied
                         && is_due(&self.warned_of_refusal) =>
                 {
-                    tracing::warn!(from = peer.addr, "a TLS handshake has failed: {error}");
+                    tracing::warn!(from = peer, "a TLS handshake has failed: {error}");
                 }
                 Err(error) => {
-                    tracing::debug!(from = peer.addr, %error, "a TLS handshake has failed")
+                    tracing::debug!(from = peer, %error, "a TLS handshake has failed")
                 }
                 Ok(_) => {}
             }
@@ -136,7 +136,7 @@ impl Acceptor {
             && is_due(&self.warned_of_grace)
         {
             tracing::warn!(
-                from = peer.addr,
+                from = peer,
                 "a node is accepted only for 7 days after its certificate has expired: {flaw}"
             );
         }
@@ -144,7 +144,7 @@ impl Acceptor {
         let lasts = proof.until_ms.map_or(Duration::MAX, |until| {
             Duration::from_millis(until.saturating_sub((self.wall_ms)()))
         });
-        let link = Link::new(&peer.addr, proof);
+        let link = Link::new(&peer, proof);
         if let Some(leaf) = leaf {
             link.leaf.get_or_init(|| leaf);
         }

@@ -151,7 +151,7 @@ impl Port {
         let (Accepted { io, peer }, place) = self.accept().await;
         Connection::new(
             io,
-            Link::new(&peer.addr, Proof::PLAIN),
+            Link::new(&peer, Proof::PLAIN),
             self.abort.child_token().cancelled_owned(),
             place,
         )

@@ -12,6 +12,7 @@
 //! their own timeouts.
 
 use std::collections::BTreeMap;
+use std::mem::DropGuard;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -48,18 +49,6 @@ struct State {
     under_way: BTreeMap<u64, oneshot::Sender<PeerResult>>,
     /// The error that ended the stream, if any.
     ended: Option<TransportError>,
-}
-
-/// A call that waits for its response. Dropping it abandons the call.
-struct UnderWay {
-    number: u64,
-    state: Arc<Mutex<State>>,
-}
-
-impl Drop for UnderWay {
-    fn drop(&mut self) {
-        self.state.lock().under_way.remove(&self.number);
-    }
 }
 
 impl MultiplexedStream {
@@ -111,7 +100,10 @@ impl MultiplexedStream {
             let _ = caller.send(Err(TransportError::Unreachable(why)));
         }
 
-        let under_way = UnderWay { number, state };
+        // Dropping the future abandons the call.
+        let under_way = DropGuard::new(state, move |state| {
+            state.lock().under_way.remove(&number);
+        });
         async move {
             let answer = answered.await;
             drop(under_way);

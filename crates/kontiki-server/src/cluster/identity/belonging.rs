@@ -26,7 +26,7 @@ mod tests;
 use kontiki_types::address::canonical;
 use kontiki_types::{ClusterId, NodeId, StoreId};
 
-pub(crate) use self::answer::{Answer, Stage, ask, ask_all, try_ask};
+pub(crate) use self::answer::{Answer, Stage, ask, ask_all, ask_at};
 use crate::directory::cluster_ids::{began_alone, may_be_same};
 use crate::state::SNAPSHOT_RECIPES;
 

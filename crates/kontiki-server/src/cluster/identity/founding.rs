@@ -305,7 +305,7 @@ async fn ask(
     let mut was_denied = false;
     loop {
         if let Some(member) = &member {
-            let response = belonging::try_ask(member, REQUEST_TIMEOUT).await;
+            let response = belonging::ask(member, REQUEST_TIMEOUT).await;
             let is_denied = matches!(response, Err(CallError::Denied(_)));
             if response.is_ok() || is_denied != was_denied {
                 let response =

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use kontiki_client::Client;
+use kontiki_client::admin::NodeStatus;
 use kontiki_client::admin::PartitionStatus;
 use kontiki_client::rpc::request::{ChangeCluster, TransferLeader};
 use kontiki_client::rpc::{ClusterChange, Endpoint, EndpointExt as _};
@@ -210,8 +211,7 @@ impl Driver {
         if self.has_port {
             access_change::bind_tokens(&self.this.access, &self.this.level, system).await;
         }
-        let answering = statuses.iter().filter(|(_, status)| status.is_ok());
-        let answering: Vec<_> = answering.map(|(info, _)| info.id).collect();
+        let answering: Vec<_> = answers(&statuses).map(|status| status.node.id).collect();
         let reports = reports::gather(
             &self.this,
             answering.into_iter(),
@@ -337,8 +337,7 @@ impl Driver {
         statuses: &Statuses,
         reports: &[ReplicaReport],
     ) -> bool {
-        let of_leaders =
-            newest_descriptors(statuses.iter().filter_map(|(_, status)| status.as_ref().ok()));
+        let of_leaders = newest_descriptors(answers(statuses));
         let all: Vec<_> =
             of_leaders.values().chain(reports.iter().map(|report| &report.descriptor)).collect();
         let copied = map_update::copy(&self.this.system, system, &all).await;
@@ -438,15 +437,13 @@ impl Driver {
         let map = PartitionMap::clone(&held.map);
         let mut view =
             replication::with_factors(View { map, ..View::default() }, &held.replication);
-        let ready = statuses.iter().filter_map(|(info, status)| {
-            Some((info.id, status.as_ref().ok().filter(|s| s.fault.is_none())?))
-        });
+        let ready = answers(statuses).filter(|status| status.fault.is_none());
         let period = probation_period(self.dead_after);
-        note_nodes(&mut view, ready.clone().map(|(_, status)| status), period);
+        note_nodes(&mut view, ready.clone(), period);
 
-        let led = led(ready.clone().map(|(_, status)| status));
+        let led = led(ready.clone());
         view.leaders = led.iter().map(|(partition, (leader, _))| (*partition, *leader)).collect();
-        for (node, status) in ready {
+        for status in ready {
             for partition in status.partitions.iter().filter(|partition| partition.fault.is_none())
             {
                 let is_close = |(_, leader): &(NodeId, &PartitionStatus)| {
@@ -455,20 +452,18 @@ impl Driver {
                 let keeps_up =
                     partition.applied_index + UNAPPLIED_ENTRIES_MAX >= partition.committed_index;
                 if keeps_up && led.get(&partition.id).is_some_and(is_close) {
-                    view.caught_up.entry(partition.id).or_default().insert(node);
+                    view.caught_up.entry(partition.id).or_default().insert(status.node.id);
                 }
             }
         }
 
-        view.stopped =
-            stopped(&view.map, statuses.iter().filter_map(|(_, status)| status.as_ref().ok()));
+        view.stopped = stopped(&view.map, answers(statuses));
         view.dead = self.dead(&view);
 
-        let heard =
-            || statuses.iter().filter_map(|(info, status)| Some((info.id, status.as_ref().ok()?)));
-        let fsyncs = heard().map(|(node, status)| (node, status.fsync_us)).collect();
-        let round_trips =
-            heard().map(|(node, status)| (node, status.round_trips_us.clone())).collect();
+        let fsyncs = answers(statuses).map(|status| (status.node.id, status.fsync_us)).collect();
+        let round_trips = answers(statuses)
+            .map(|status| (status.node.id, status.round_trips_us.clone()))
+            .collect();
         view.slow = self.slowness.judge(&fsyncs, &round_trips);
         view.slow.extend(self.slowness.no_better(&view.leaders.values().copied().collect()));
         view.slow.extend(self.this.fitness.unfit(self.this.node, &self.this.peers));
@@ -497,8 +492,7 @@ impl Driver {
     /// their successor. A scheduler that replaces instances would end the next one long before
     /// `dead_after` has passed.
     fn replaced(&self, view: &View, statuses: &Statuses) -> Vec<NodeId> {
-        let mut answers = statuses.iter().filter_map(|(_, status)| status.as_ref().ok());
-        let has_new_node = answers.any(|status| {
+        let has_new_node = answers(statuses).any(|status| {
             let node = status.node.id;
             view.newcomers.contains(&node) && (!status.ready || view.unproven.contains(&node))
         });
@@ -604,6 +598,12 @@ fn is_calm(view: &View, reports: &[ReplicaReport]) -> bool {
         })
 }
 
+/// Returns the statuses of the nodes that have answered. After `of_the_right_nodes`, each is that of
+/// the node that was asked.
+fn answers(statuses: &Statuses) -> impl Iterator<Item = &NodeStatus> + Clone {
+    statuses.iter().filter_map(|(_, status)| status.as_ref().ok())
+}
+
 /// Returns whether a report comes from the partition's leader and has the same range epoch (split
 /// and merge counter) as the map.
 fn is_of_leader(view: &View, ReplicaReport { node, descriptor, .. }: &ReplicaReport) -> bool {
@@ -627,8 +627,7 @@ async fn record(
     statuses: &Statuses,
 ) -> bool {
     let mut all_known = true;
-    let answers = || statuses.iter().filter_map(|(_, status)| status.as_ref().ok());
-    for status in answers() {
+    for status in answers(statuses) {
         let Some(seen) = map.node(status.node.id).filter(|seen| seen.state.is_member()) else {
             continue;
         };
@@ -640,7 +639,8 @@ async fn record(
         // A node cannot take over another member's address, or give up its own for one that does
         // not work. It gets an error when it announces that address (`announce`).
         let is_there = |other: &NodeInfo| {
-            !answers().any(|status| status.node.id == other.id && status.node.addr != now.addr)
+            !answers(statuses)
+                .any(|status| status.node.id == other.id && status.node.addr != now.addr)
         };
         let taken = who_has(map, &now.addr, now.id).is_some_and(is_there);
         let is_refused = taken || changes::would_cut_off(network, map, seen, &now.addr).await;

@@ -169,7 +169,7 @@ impl Repartitioner<'_> {
 
     async fn split_at(&self, user: &str, at: Bytes) -> Result<Reshaped, CallError> {
         let reshaped = self.ensure_boundary(&at, BoundaryReason::Manual).await?;
-        if self.this.system.read(self.system).await?.partitioning.cuts.contains(&at) {
+        if self.held().await?.partitioning.cuts.contains(&at) {
             return Ok(reshaped);
         }
         // If the boundary already existed, an automatic merge across it may be in progress and
@@ -198,7 +198,7 @@ impl Repartitioner<'_> {
     }
 
     async fn merge_at(&self, user: &str, at: Bytes) -> Result<Reshaped, CallError> {
-        if self.this.system.read(self.system).await?.replication.bounds().contains(&at) {
+        if self.held().await?.replication.bounds().contains(&at) {
             let why = "the namespaces on both sides have different numbers of replicas; give them \
                        the same with `kontiki replicas set N -n NAMESPACE`";
             return Err(Reject::invalid(why).into());
@@ -210,9 +210,7 @@ impl Repartitioner<'_> {
             reshaped = Reshaped::new(true, vec![self.merge(&left, &own, false).await?]);
             reshaped.gone = Some(own.id);
         }
-        if reshaped.changed
-            || self.this.system.read(self.system).await?.partitioning.cuts.contains(&at)
-        {
+        if reshaped.changed || self.held().await?.partitioning.cuts.contains(&at) {
             let change = format!("merge at {}", self.describe(&at));
             audit::write_completed(self.this, self.system, (user, &change), vec![delete_cut(&at)])
                 .await?;
@@ -230,17 +228,14 @@ impl Repartitioner<'_> {
         let until = Instant::now() + self.this.network.allow(SETTLE_TIMEOUT, 2);
         loop {
             let mut nodes: Vec<_> =
-                Around::key(&self.this.system.read(self.system).await?.map, at)?
-                    .both()
-                    .flat_map(nodes_of)
-                    .collect();
+                Around::key(&self.held().await?.map, at)?.both().flat_map(nodes_of).collect();
             nodes.sort_unstable();
             nodes.dedup();
             let reports = reports::gather(self.this, nodes.into_iter(), None).await;
             let reported = Vec::from_iter(reports.iter().map(|report| &report.descriptor));
             map_update::copy(&self.this.system, self.system, &reported).await?;
 
-            let map = self.this.system.read(self.system).await?.map;
+            let map = self.held().await?.map;
             let around = Around::key(&map, at)?;
             let unsettled = reports::unsettled(&map, &reports);
             let is_sealed = reports
@@ -285,7 +280,7 @@ impl Repartitioner<'_> {
         reports: &[ReplicaReport],
     ) -> Result<NodeId, CallError> {
         let mut view = self.this.leaders.view().unwrap_or_default();
-        view.map = PartitionMap::clone(&*self.this.system.read(self.system).await?.map);
+        view.map = PartitionMap::clone(&*self.held().await?.map);
         let ready = reports
             .iter()
             .filter(|report| report.descriptor.id == parent.id)

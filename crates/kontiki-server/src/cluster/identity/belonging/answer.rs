@@ -135,14 +135,8 @@ impl Answer {
     }
 }
 
-/// Returns a node's status and its map, which are of the same cluster. `None` means that the node
-/// is silent.
-pub(crate) async fn ask(node: &Remote, timeout: Duration) -> Option<(NodeStatus, PartitionMap)> {
-    try_ask(node, timeout).await.ok()
-}
-
-/// Like [`ask`], but says why there is no answer.
-pub(crate) async fn try_ask(
+/// Returns a node's status and its map, which are of the same cluster.
+pub(crate) async fn ask(
     node: &Remote,
     timeout: Duration,
 ) -> Result<(NodeStatus, PartitionMap), CallError> {
@@ -167,13 +161,18 @@ pub(crate) async fn ask_all(
     addrs: &[String],
     timeout: Duration,
 ) -> Vec<Answer> {
-    let mut asked = Vec::new();
-    for addr in addrs {
-        asked.push(async move {
-            let (status, map) =
-                ask(&remote(dial, addr, None, &ClientOptions::default()).ok()?, timeout).await?;
-            Some(Answer::new(addr, &status, &map))
-        });
-    }
+    let options = ClientOptions::default();
+    let asked: Vec<_> = addrs.iter().map(|addr| ask_at(dial, addr, &options, timeout)).collect();
     join_all(asked).await.into_iter().flatten().collect()
+}
+
+/// Asks the node at `addr`, of whichever cluster. Returns `None` if it does not answer.
+pub(crate) async fn ask_at(
+    dial: &Arc<dyn Dial>,
+    addr: &str,
+    options: &ClientOptions,
+    timeout: Duration,
+) -> Option<Answer> {
+    let (status, map) = ask(&remote(dial, addr, None, options).ok()?, timeout).await.ok()?;
+    Some(Answer::new(addr, &status, &map))
 }
