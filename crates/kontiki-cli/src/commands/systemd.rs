@@ -58,12 +58,14 @@ impl Notifier {
         if self.0.is_some() {
             let mut reported = String::new();
             while let Err(error) = node.ready(REPORT_EVERY).await {
-                let text = error.to_string().replace('\n', " ");
-                // Strip the start of the message, which says how long this one poll has waited and
-                // would mean nothing to an operator.
-                let why = text.split_once(" ms: ").map_or(text.as_str(), |(_, why)| why);
+                // The message also says how long this one poll has waited, which would mean nothing
+                // to an operator.
+                let why = std::error::Error::source(&error)
+                    .unwrap_or(&error)
+                    .to_string()
+                    .replace('\n', " ");
                 if why != reported && !self.send(&format!("STATUS=not ready: {why}")) {
-                    why.clone_into(&mut reported);
+                    reported = why;
                 }
             }
             while self.send(&format!("READY=1\nSTATUS=serving as {} at {}", node.id(), node.addr()))

@@ -272,6 +272,7 @@ mod tests {
             last_index: *applied_index,
             clock: Version::ZERO,
             keys_hint: None,
+            has_diverged: false,
             fault: None,
             descriptor: Some(descriptor.clone()),
             voters: voters.iter().copied().map(NodeId).collect(),

@@ -90,6 +90,8 @@ pub struct PartitionStatus {
     pub keys_hint: Option<u64>,
     /// The reason why this replica has stopped, if it has.
     pub fault: Option<String>,
+    /// Whether it has stopped because its history differs from that of the majority.
+    pub has_diverged: bool,
     /// The partition's descriptor as the replica itself stores it. Present only if the replica
     /// believes that it is the leader.
     pub descriptor: Option<Descriptor>,
@@ -144,6 +146,7 @@ impl From<&PartitionStatus> for v1::PartitionStatus {
             clock: status.clock.0,
             keys_hint: status.keys_hint,
             fault: status.fault.clone(),
+            has_diverged: status.has_diverged,
             descriptor: status.descriptor.as_ref().map(convert::descriptor_to),
             voter_node_ids: status.voters.iter().map(|node| node.0).collect(),
         }
@@ -200,6 +203,7 @@ impl From<v1::PartitionStatus> for PartitionStatus {
             clock: Version(wire.clock),
             keys_hint: wire.keys_hint,
             fault: wire.fault,
+            has_diverged: wire.has_diverged,
             descriptor: wire.descriptor.map(convert::descriptor),
             voters: wire.voter_node_ids.into_iter().map(NodeId).collect(),
         }
@@ -232,6 +236,7 @@ mod tests {
                 clock: Version(8),
                 keys_hint: Some(0),
                 fault: Some("disk".into()),
+                has_diverged: true,
                 descriptor: Some(Descriptor::new(
                     PartitionId(2),
                     KeyRange::new("a", "b"),

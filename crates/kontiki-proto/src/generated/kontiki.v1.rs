@@ -4004,6 +4004,9 @@ pub struct PartitionStatus {
     /// change, they may differ from the voters in the descriptor.
     #[prost(uint64, repeated, tag = "12")]
     pub voter_node_ids: ::prost::alloc::vec::Vec<u64>,
+    /// Whether this replica has stopped because its history differs from that of the majority.
+    #[prost(bool, tag = "13")]
+    pub has_diverged: bool,
 }
 /// One node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -160,8 +160,10 @@ fn check<'b>(
     }
 }
 
+/// Returns the error about a damaged file. Its cause is a `Fault::Corrupt`.
 fn damaged(path: &Path, why: &str, advice: &str) -> Error {
-    storage(format!("{} is damaged: {why}; {advice}", path.display()))
+    let message = format!("{} is damaged: {why}; {advice}", path.display());
+    Error::with_source(ErrorKind::Storage, message, Fault::corrupt(path.display().to_string(), why))
 }
 
 /// Wraps an I/O error with the directory's path and advice.

@@ -15,7 +15,7 @@ use std::io;
 use std::path::Path;
 
 use kontiki_client::rpc::Joined;
-use kontiki_types::{ClusterId, Error, NodeId, PartitionMap, StoreId};
+use kontiki_types::{ClusterId, Error, Fault, NodeId, PartitionMap, StoreId};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng};
 use serde::{Deserialize, Serialize};
@@ -103,7 +103,7 @@ impl Identity {
     /// version is still an error.
     pub(crate) fn load_if_intact(dir: &dyn DataDir) -> Result<Option<Self>, Error> {
         match Self::load(dir) {
-            Err(error) if error.message().contains(DAMAGED) => Ok(None),
+            Err(error) if matches!(error.downcast_ref(), Some(Fault::Corrupt { .. })) => Ok(None),
             loaded => loaded.map(Some),
         }
     }

@@ -120,7 +120,7 @@ impl Node {
                 .unwrap_or_else(|| "it became ready just now".to_owned());
             let message =
                 format!("{} is not ready after {} ms: {why}", self.id(), within.as_millis());
-            Error::new(ErrorKind::Unavailable, message)
+            Error::with_source(ErrorKind::Unavailable, message, std::io::Error::other(why))
         })
     }
 

@@ -175,6 +175,7 @@ fn partition_status(group: &Group, led_within: Duration) -> PartitionStatus {
         clock: status.clock,
         keys_hint: None,
         fault: status.fault,
+        has_diverged: group.has_diverged(),
         descriptor: group.is_leader().then(|| Descriptor::clone(&group.descriptor())),
         voters: if group.has_led_within(led_within) { status.voters } else { Vec::new() },
     }
@@ -192,6 +193,7 @@ fn unopened(partition: PartitionId, why: String) -> PartitionStatus {
         clock: Version::ZERO,
         keys_hint: None,
         fault: Some(why),
+        has_diverged: false,
         descriptor: None,
         voters: Vec::new(),
     }

@@ -27,7 +27,7 @@ use super::injector::{Injector, Observers};
 use super::nemesis::Nemesis;
 use super::plan::{Plan, STEP, Trial};
 use super::timeline::{Actor, Kind, Timeline, seconds};
-use super::trace::{NEVER_RECOVERED, Reached, Trace};
+use super::trace::{Reached, Trace};
 use super::workload::{Closure, Phase, Program, Workload};
 use super::{child, expiry};
 use crate::builder::{Builder, Outcome, millis};
@@ -209,6 +209,7 @@ impl<T: Debug + 'static, S: 'static> Simulation<T, S> {
         }
         self.wait_for_background_work(&cluster).await?;
         self.check(cluster).await?;
+        self.trace.lock().is_unrecovered = recovery.is_err();
         recovery
     }
 
@@ -283,8 +284,8 @@ impl<T: Debug + 'static, S: 'static> Simulation<T, S> {
         let error = self.workload.last_error().filter(|_| has_failed);
         self.trace.lock().refusal = error.clone();
         Err(format!(
-            "{NEVER_RECOVERED}: within {within:?} after the faults had healed, operations \
-             succeeded on {nodes} of {nodes_before} nodes\n\
+            "the service never recovered: within {within:?} after the faults had healed, \
+             operations succeeded on {nodes} of {nodes_before} nodes\n\
              {}",
             error.map_or_else(
                 || "the others have not returned in time".to_owned(),

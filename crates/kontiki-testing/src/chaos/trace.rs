@@ -7,9 +7,6 @@ use serde::{Deserialize, Serialize};
 use super::fault::Fault;
 use super::timeline::{Actor, Event};
 
-/// How the failure of a run begins whose check has passed, but whose service has not recovered.
-pub(super) const NEVER_RECOVERED: &str = "the service never recovered";
-
 /// A run that has ended.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Trace {
@@ -18,6 +15,8 @@ pub(super) struct Trace {
     /// The operation or job that has gone wrong, if that is known.
     pub(super) suspect: Option<Actor>,
     pub(super) reached: Reached,
+    /// Whether the run fails only because its service has not recovered.
+    pub(super) is_unrecovered: bool,
     /// The number of attempts at each kind of job.
     pub(super) attempts: BTreeMap<String, u64>,
     /// Describes the jobs that were not complete when the check began.

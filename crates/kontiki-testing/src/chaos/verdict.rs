@@ -12,7 +12,7 @@
 use super::plan::Trial;
 use super::report::Report;
 use super::timeline::seconds;
-use super::trace::{Expired, NEVER_RECOVERED, Reached, Trace, without_numbers};
+use super::trace::{Expired, Reached, Trace, without_numbers};
 
 /// A wait that is cut short ends this long before a key expires, so that the check can still read
 /// it.
@@ -111,7 +111,7 @@ impl Judge<'_> {
         {
             verdict = self.allow_catching_up(verdict)?;
         }
-        if verdict.trace.failure.as_ref().is_some_and(|why| why.starts_with(NEVER_RECOVERED)) {
+        if verdict.trace.is_unrecovered {
             verdict.remark = self.explain_refusal(trial, &verdict.trace)?;
             if matches!(verdict.remark, Some(Remark::RefusesAnyway(_))) {
                 verdict.trace.failure = None;

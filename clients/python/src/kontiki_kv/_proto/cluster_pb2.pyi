@@ -112,7 +112,7 @@ class RoundTrip(_message.Message):
     def __init__(self, node_id: _Optional[int] = ..., took_us: _Optional[int] = ...) -> None: ...
 
 class PartitionStatus(_message.Message):
-    __slots__ = ("partition_id", "replica_id", "leader_node_id", "term", "applied_index", "committed_index", "last_index", "clock", "keys_hint", "fault", "descriptor", "voter_node_ids")
+    __slots__ = ("partition_id", "replica_id", "leader_node_id", "term", "applied_index", "committed_index", "last_index", "clock", "keys_hint", "fault", "descriptor", "voter_node_ids", "has_diverged")
     PARTITION_ID_FIELD_NUMBER: _ClassVar[int]
     REPLICA_ID_FIELD_NUMBER: _ClassVar[int]
     LEADER_NODE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -125,6 +125,7 @@ class PartitionStatus(_message.Message):
     FAULT_FIELD_NUMBER: _ClassVar[int]
     DESCRIPTOR_FIELD_NUMBER: _ClassVar[int]
     VOTER_NODE_IDS_FIELD_NUMBER: _ClassVar[int]
+    HAS_DIVERGED_FIELD_NUMBER: _ClassVar[int]
     partition_id: int
     replica_id: int
     leader_node_id: int
@@ -137,7 +138,8 @@ class PartitionStatus(_message.Message):
     fault: str
     descriptor: Descriptor
     voter_node_ids: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, partition_id: _Optional[int] = ..., replica_id: _Optional[int] = ..., leader_node_id: _Optional[int] = ..., term: _Optional[int] = ..., applied_index: _Optional[int] = ..., committed_index: _Optional[int] = ..., last_index: _Optional[int] = ..., clock: _Optional[int] = ..., keys_hint: _Optional[int] = ..., fault: _Optional[str] = ..., descriptor: _Optional[_Union[Descriptor, _Mapping]] = ..., voter_node_ids: _Optional[_Iterable[int]] = ...) -> None: ...
+    has_diverged: bool
+    def __init__(self, partition_id: _Optional[int] = ..., replica_id: _Optional[int] = ..., leader_node_id: _Optional[int] = ..., term: _Optional[int] = ..., applied_index: _Optional[int] = ..., committed_index: _Optional[int] = ..., last_index: _Optional[int] = ..., clock: _Optional[int] = ..., keys_hint: _Optional[int] = ..., fault: _Optional[str] = ..., descriptor: _Optional[_Union[Descriptor, _Mapping]] = ..., voter_node_ids: _Optional[_Iterable[int]] = ..., has_diverged: bool = ...) -> None: ...
 
 class NodeInfo(_message.Message):
     __slots__ = ("node_id", "store_id", "addr", "zone", "starts", "start_nonce", "state")

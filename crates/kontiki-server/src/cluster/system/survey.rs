@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use kontiki_client::admin::{NodeStatus, PartitionStatus};
 use kontiki_placement::View;
-use kontiki_types::check::DIVERGED;
 use kontiki_types::partition::Replica;
 use kontiki_types::{Descriptor, Error, ErrorKind, NodeId, NodeInfo, PartitionId, PartitionMap};
 
@@ -71,10 +70,7 @@ pub(crate) fn stopped<'a>(
                 .map(|id| (id, node)),
         );
 
-        let diverged = status
-            .partitions
-            .iter()
-            .filter(|one| one.fault.as_ref().is_some_and(|fault| fault.contains(DIVERGED)));
+        let diverged = status.partitions.iter().filter(|one| one.has_diverged);
         stopped.extend(diverged.map(|one| (one.id, node)));
     }
     stopped
