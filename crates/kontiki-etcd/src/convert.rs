@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kontiki_types::KeyRange;
 use kontiki_types::logins::Permission;
 use kontiki_types::pinned::{
-    Block, Compare, Delete, Field, NO_LEASE, Op, OpReply, Order, Page, Pair, Put, Range, Refusal,
+    Block, Compare, Delete, Field, NO_LEASE, Op, OpReply, Order, Pair, Put, Range, Refusal,
     Relation, Revision, Target, Txn, TxnReply,
 };
 use tonic::Status;
@@ -203,15 +203,6 @@ fn pairs(pairs: Vec<Pair>) -> Vec<KeyValue> {
     pairs.into_iter().map(Into::into).collect()
 }
 
-pub(crate) fn range_response(header: Option<ResponseHeader>, page: Page) -> pb::RangeResponse {
-    pb::RangeResponse {
-        header,
-        kvs: pairs(page.pairs),
-        more: page.has_more,
-        count: page.count.cast_signed(),
-    }
-}
-
 /// Converts the reply of one operation. `header` builds the response header from the reply's
 /// revision.
 pub(crate) fn response(
@@ -219,9 +210,12 @@ pub(crate) fn response(
     header: impl FnOnce(Revision) -> Option<ResponseHeader>,
 ) -> Response {
     match reply {
-        OpReply::Range(revision, page) => {
-            Response::ResponseRange(range_response(header(revision), page))
-        }
+        OpReply::Range(revision, page) => Response::ResponseRange(pb::RangeResponse {
+            header: header(revision),
+            kvs: pairs(page.pairs),
+            more: page.has_more,
+            count: page.count.cast_signed(),
+        }),
         OpReply::Put(revision, previous) => Response::ResponsePut(pb::PutResponse {
             header: header(revision),
             prev_kv: previous.map(Into::into),

@@ -35,6 +35,11 @@ pub(crate) fn too_many_requests() -> Status {
     etcd(Code::ResourceExhausted, "too many requests")
 }
 
+/// The error with which Go's gRPC server refuses a large message.
+pub(crate) fn too_large(bytes_max: usize) -> Status {
+    Status::resource_exhausted(format!("grpc: received message larger than max ({bytes_max})"))
+}
+
 pub(crate) fn stopped() -> Status {
     etcd(Code::Unavailable, "server stopped")
 }

@@ -367,11 +367,6 @@ impl Host {
         *self.service.lock() = Some(service);
     }
 
-    /// Returns the id of the data directory, as last reported by a running node.
-    pub fn store(&self) -> Option<StoreId> {
-        self.who().store
-    }
-
     /// Returns the identity on the disks, as last reported by a running node.
     pub fn who(&self) -> Who {
         *self.who.lock()

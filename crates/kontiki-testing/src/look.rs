@@ -57,7 +57,7 @@ impl Seen {
             NodeSeen {
                 node: host.who().node,
                 start: host.start(),
-                store: host.store(),
+                store: host.who().store,
                 level: groups.as_ref().map(|groups| groups.level().clone()),
                 log: groups.as_ref().map(|groups| groups.log_reader().clone()),
                 groups: groups

@@ -8,6 +8,7 @@ use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::SignatureVerificationAlgorithm;
 use x509_cert::der::asn1::UintRef;
 use x509_cert::der::{Decode as _, EncodeValue, SliceWriter, Tag, Tagged as _};
+use x509_cert::spki::AlgorithmIdentifierOwned;
 
 use crate::x509::Parsed;
 
@@ -34,7 +35,7 @@ fn value(of: &impl EncodeValue) -> Vec<u8> {
 
 /// Returns whether the certificate's signature algorithm matches the issuer's key type.
 fn fits_key_type(certificate: &Parsed, issuer: &Parsed) -> bool {
-    let key = issuer.certificate.tbs_certificate().subject_public_key_info().algorithm.oid;
+    let key = issuer.key_algorithm().oid;
     let both = [key, certificate.certificate.signature_algorithm().oid]
         .map(|id| id.arcs().collect::<Vec<_>>());
     both[0] == both[1]
@@ -42,6 +43,10 @@ fn fits_key_type(certificate: &Parsed, issuer: &Parsed) -> bool {
 }
 
 impl Parsed {
+    fn key_algorithm(&self) -> &AlgorithmIdentifierOwned {
+        &self.certificate.tbs_certificate().subject_public_key_info().algorithm
+    }
+
     /// Returns whether the certificate's issuer information matches the certificate itself, so that
     /// it appears self-signed and ends a certification path. The signature is not checked.
     pub(crate) fn claims_self_signature(&self) -> bool {
@@ -51,7 +56,7 @@ impl Parsed {
 
 /// Rejects a key with explicit curve parameters, because it could impersonate a well-known key.
 pub(crate) fn check_curve_is_named(certificate: &Parsed) -> Result<(), String> {
-    let key = &certificate.certificate.tbs_certificate().subject_public_key_info().algorithm;
+    let key = certificate.key_algorithm();
     let is_elliptic = key.oid.arcs().collect::<Vec<_>>().starts_with(ECDSA);
     if is_elliptic && key.parameters.as_ref().is_some_and(|curve| curve.tag() == Tag::Sequence) {
         return Err(
@@ -65,7 +70,7 @@ pub(crate) fn check_curve_is_named(certificate: &Parsed) -> Result<(), String> {
 /// Checks that the certificate's key has a supported type and size.
 pub(crate) fn check_key(certificate: &Parsed, algorithms: Algorithms) -> Result<(), String> {
     check_curve_is_named(certificate)?;
-    let key = &certificate.certificate.tbs_certificate().subject_public_key_info().algorithm;
+    let key = certificate.key_algorithm();
     let encoded = value(key);
     if !algorithms.iter().any(|one| one.public_key_alg_id().as_ref() == encoded) {
         return Err(format!(
@@ -96,7 +101,7 @@ pub(crate) fn verify_tls12_signature(
     supported: &WebPkiSupportedAlgorithms,
 ) -> Option<HandshakeSignatureValid> {
     let (_, algorithms) = supported.mapping.iter().find(|(scheme, _)| *scheme == signed.scheme)?;
-    let key = value(&certificate.certificate.tbs_certificate().subject_public_key_info().algorithm);
+    let key = value(certificate.key_algorithm());
     let mut fitting = algorithms.iter().filter(|one| one.public_key_alg_id().as_ref() == key);
     fitting
         .any(|one| one.verify_signature(certificate.raw_key(), message, signed.signature()).is_ok())
@@ -119,7 +124,7 @@ pub(crate) fn is_signed_by(
         return Err("has a malformed signature; issue it again".to_owned());
     };
 
-    let key = value(&issuer.certificate.tbs_certificate().subject_public_key_info().algorithm);
+    let key = value(issuer.key_algorithm());
     let method = value(whole.signature_algorithm());
     let mut fitting =
         algorithms.iter().filter(|one| one.signature_alg_id().as_ref() == method).peekable();

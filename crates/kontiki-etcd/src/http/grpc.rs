@@ -18,6 +18,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use super::connection::Connection;
+use crate::error::too_large;
 use crate::services::{Handler, METHODS, Messages};
 
 /// The initial buffer size for a request. A typical request fits, and the allocator serves this
@@ -52,9 +53,7 @@ impl Decoder for Encoded {
 /// etcd clients expect.
 fn as_in_go(status: Status, bytes_max: usize) -> Status {
     match status.code() {
-        Code::OutOfRange => Status::resource_exhausted(format!(
-            "grpc: received message larger than max ({bytes_max})"
-        )),
+        Code::OutOfRange => too_large(bytes_max),
         _ => status,
     }
 }

@@ -12,7 +12,7 @@ use serde::de::IgnoredAny;
 use tonic::Status;
 
 use super::lenient;
-use crate::error::refused;
+use crate::error::{refused, too_large};
 use crate::host::Tuning;
 use crate::pb::FILE_DESCRIPTOR_SET;
 
@@ -107,13 +107,6 @@ impl Limits {
             .max(message_bytes / 3 * 4 + if is_stream { 0 } else { names_bytes });
         Self { message_bytes, text_bytes, objects: 2 * items, values: (8 * items).max(512 * 1024) }
     }
-
-    fn too_large(self) -> Status {
-        Status::resource_exhausted(format!(
-            "grpc: received message larger than max ({})",
-            self.message_bytes
-        ))
-    }
 }
 
 /// Splits a body into requests as its bytes arrive.
@@ -184,7 +177,9 @@ impl Requests {
             Some(Err(error)) if is_over || !error.is_eof() => {
                 Err(Status::invalid_argument(format!("the body is not valid JSON: {error}")))
             }
-            _ if self.text.len() > self.limits.text_bytes => Err(self.limits.too_large()),
+            _ if self.text.len() > self.limits.text_bytes => {
+                Err(too_large(self.limits.message_bytes))
+            }
             tried => {
                 self.tried = if tried.is_some() { self.text.len() } else { self.tried };
                 Ok(None)
@@ -195,7 +190,7 @@ impl Requests {
     fn encoded(&self, text: &[u8]) -> Result<Bytes, Status> {
         let message = lenient::message(&self.kind, text).map_err(Status::invalid_argument)?;
         if message.encoded_len() > self.limits.message_bytes {
-            Err(self.limits.too_large())
+            Err(too_large(self.limits.message_bytes))
         } else {
             Ok(message.encode_to_vec().into())
         }

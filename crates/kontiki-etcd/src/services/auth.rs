@@ -65,8 +65,12 @@ fn rejected(error: CallError) -> Status {
     }
 }
 
-/// Changes the users, roles or authentication state, and returns the response header.
-async fn change(call: &Call, change: LoginChange) -> Result<Option<ResponseHeader>, Status> {
+/// The response to any change. etcd has a message for each, but all consist of the header alone, so
+/// their encodings are the same.
+type Changed = Result<pb::AuthEnableResponse, Status>;
+
+/// Changes the users, roles or authentication state.
+async fn change(call: &Call, change: LoginChange) -> Changed {
     let began = Instant::now();
     let within = call.timeout.unwrap_or(CHANGE_TIMEOUT);
     // The token may have been revoked while a new password was waiting to be hashed.
@@ -85,7 +89,7 @@ async fn change(call: &Call, change: LoginChange) -> Result<Option<ResponseHeade
     let confirmations: Vec<_> =
         members.map(|node| until_enforced(call, node.id, version, left)).collect();
     join_all(confirmations).await;
-    Ok(header)
+    Ok(pb::AuthEnableResponse { header })
 }
 
 /// Waits until a member enforces a version of the access rules, or has stopped answering pings.
@@ -196,32 +200,21 @@ pub(super) async fn authenticate(
     })
 }
 
-pub(super) async fn enable(
-    call: &Call,
-    _: pb::AuthEnableRequest,
-) -> Result<pb::AuthEnableResponse, Status> {
-    Ok(pb::AuthEnableResponse { header: change(call, LoginChange::Enable).await? })
+pub(super) async fn enable(call: &Call, _: pb::AuthEnableRequest) -> Changed {
+    change(call, LoginChange::Enable).await
 }
 
-pub(super) async fn disable(
-    call: &Call,
-    _: pb::AuthDisableRequest,
-) -> Result<pb::AuthDisableResponse, Status> {
-    Ok(pb::AuthDisableResponse { header: change(call, LoginChange::Disable).await? })
+pub(super) async fn disable(call: &Call, _: pb::AuthDisableRequest) -> Changed {
+    change(call, LoginChange::Disable).await
 }
 
-pub(super) async fn user_add(
-    call: &Call,
-    request: pb::AuthUserAddRequest,
-) -> Result<pb::AuthUserAddResponse, Status> {
+pub(super) async fn user_add(call: &Call, request: pb::AuthUserAddRequest) -> Changed {
     let password = if request.options.is_some_and(|options| options.no_password) {
         Password::Never
     } else {
         new_password(call, request.password, &request.hashed_password).await?
     };
-    Ok(pb::AuthUserAddResponse {
-        header: change(call, LoginChange::AddUser { user: request.name, password }).await?,
-    })
+    change(call, LoginChange::AddUser { user: request.name, password }).await
 }
 
 /// Returns a user's roles. Every user may ask for its own roles.
@@ -252,20 +245,15 @@ pub(super) async fn user_list(
     Ok(pb::AuthUserListResponse { header: header(call).await?, users: users.into_iter().collect() })
 }
 
-pub(super) async fn user_delete(
-    call: &Call,
-    request: pb::AuthUserDeleteRequest,
-) -> Result<pb::AuthUserDeleteResponse, Status> {
-    Ok(pb::AuthUserDeleteResponse {
-        header: change(call, LoginChange::RemoveUser { user: request.name }).await?,
-    })
+pub(super) async fn user_delete(call: &Call, request: pb::AuthUserDeleteRequest) -> Changed {
+    change(call, LoginChange::RemoveUser { user: request.name }).await
 }
 
 /// Replaces a password. As in etcd, an empty password leaves the user unable to log in.
 pub(super) async fn user_change_password(
     call: &Call,
     request: pb::AuthUserChangePasswordRequest,
-) -> Result<pb::AuthUserChangePasswordResponse, Status> {
+) -> Changed {
     let pb::AuthUserChangePasswordRequest { name: user, password: plain, hashed_password: hashed } =
         request;
     let password = if plain.is_empty() && hashed.is_empty() {
@@ -273,34 +261,24 @@ pub(super) async fn user_change_password(
     } else {
         new_password(call, plain, &hashed).await?
     };
-    Ok(pb::AuthUserChangePasswordResponse {
-        header: change(call, LoginChange::SetPassword { user, password }).await?,
-    })
+    change(call, LoginChange::SetPassword { user, password }).await
 }
 
-pub(super) async fn user_grant_role(
-    call: &Call,
-    request: pb::AuthUserGrantRoleRequest,
-) -> Result<pb::AuthUserGrantRoleResponse, Status> {
+pub(super) async fn user_grant_role(call: &Call, request: pb::AuthUserGrantRoleRequest) -> Changed {
     let grant = LoginChange::GrantRole { user: request.user, role: request.role };
-    Ok(pb::AuthUserGrantRoleResponse { header: change(call, grant).await? })
+    change(call, grant).await
 }
 
 pub(super) async fn user_revoke_role(
     call: &Call,
     request: pb::AuthUserRevokeRoleRequest,
-) -> Result<pb::AuthUserRevokeRoleResponse, Status> {
+) -> Changed {
     let revoke = LoginChange::RevokeRole { user: request.name, role: request.role };
-    Ok(pb::AuthUserRevokeRoleResponse { header: change(call, revoke).await? })
+    change(call, revoke).await
 }
 
-pub(super) async fn role_add(
-    call: &Call,
-    request: pb::AuthRoleAddRequest,
-) -> Result<pb::AuthRoleAddResponse, Status> {
-    Ok(pb::AuthRoleAddResponse {
-        header: change(call, LoginChange::AddRole { role: request.name }).await?,
-    })
+pub(super) async fn role_add(call: &Call, request: pb::AuthRoleAddRequest) -> Changed {
+    change(call, LoginChange::AddRole { role: request.name }).await
 }
 
 /// Returns a role's permissions. Every user may ask for the permissions of its own roles.
@@ -341,33 +319,28 @@ pub(super) async fn role_list(
     Ok(pb::AuthRoleListResponse { header: header(call).await?, roles })
 }
 
-pub(super) async fn role_delete(
-    call: &Call,
-    request: pb::AuthRoleDeleteRequest,
-) -> Result<pb::AuthRoleDeleteResponse, Status> {
-    Ok(pb::AuthRoleDeleteResponse {
-        header: change(call, LoginChange::RemoveRole { role: request.role }).await?,
-    })
+pub(super) async fn role_delete(call: &Call, request: pb::AuthRoleDeleteRequest) -> Changed {
+    change(call, LoginChange::RemoveRole { role: request.role }).await
 }
 
 pub(super) async fn role_grant_permission(
     call: &Call,
     request: pb::AuthRoleGrantPermissionRequest,
-) -> Result<pb::AuthRoleGrantPermissionResponse, Status> {
+) -> Changed {
     let permission =
         crate::convert::permission(&request.perm.ok_or_else(|| invalid("permission not given"))?);
     let grant = LoginChange::GrantPermission { role: request.name, permission };
-    Ok(pb::AuthRoleGrantPermissionResponse { header: change(call, grant).await? })
+    change(call, grant).await
 }
 
 pub(super) async fn role_revoke_permission(
     call: &Call,
     request: pb::AuthRoleRevokePermissionRequest,
-) -> Result<pb::AuthRoleRevokePermissionResponse, Status> {
+) -> Changed {
     let revoke = LoginChange::RevokePermission {
         role: request.role,
         key: request.key,
         end: request.range_end,
     };
-    Ok(pb::AuthRoleRevokePermissionResponse { header: change(call, revoke).await? })
+    change(call, revoke).await
 }

@@ -1,8 +1,6 @@
 //! `etcdserverpb.KV`. Each call except `Compact` is one transaction of the partition.
 
-use kontiki_types::pinned::{
-    Body, Change, Op, OpReply, Query, Range, Refusal, Revision, Txn, TxnReply,
-};
+use kontiki_types::pinned::{Body, Change, Op, Query, Range, Refusal, Revision, Txn, TxnReply};
 use prost::Message;
 use tonic::Status;
 
@@ -35,8 +33,10 @@ pub(super) async fn run(
     if let (revision, Body::Txn(reply)) = answer? { Ok((revision, reply)) } else { Err(mixed_up()) }
 }
 
-pub(super) async fn run_one(call: &Call, op: Op, is_serializable: bool) -> Result<OpReply, Status> {
-    run(call, op.into(), is_serializable).await?.1.replies.pop().ok_or_else(mixed_up)
+async fn respond(call: &Call, op: Op, is_serializable: bool) -> Result<Response, Status> {
+    let (_, mut reply) = run(call, op.into(), is_serializable).await?;
+    let reply = reply.replies.pop().ok_or_else(mixed_up)?;
+    Ok(convert::response(reply, |revision| call.header(revision)))
 }
 
 /// Whether a range read may return more than one key-value pair.
@@ -53,18 +53,15 @@ pub(super) async fn range(
     if is_list(&asked) {
         call.reserve_list(is_serializable).await?;
     }
-    let OpReply::Range(revision, page) = run_one(call, Op::Range(asked), is_serializable).await?
-    else {
-        return Err(mixed_up());
-    };
-    Ok(convert::range_response(call.header(revision), page))
+    match respond(call, Op::Range(asked), is_serializable).await? {
+        Response::ResponseRange(response) => Ok(response),
+        _ => Err(mixed_up()),
+    }
 }
 
 pub(super) async fn put(call: &Call, request: pb::PutRequest) -> Result<pb::PutResponse, Status> {
     check_size(call, &request)?;
-    match convert::response(run_one(call, convert::put(request)?, false).await?, |revision| {
-        call.header(revision)
-    }) {
+    match respond(call, convert::put(request)?, false).await? {
         Response::ResponsePut(response) => Ok(response),
         _ => Err(mixed_up()),
     }
@@ -75,9 +72,7 @@ pub(super) async fn delete_range(
     request: pb::DeleteRangeRequest,
 ) -> Result<pb::DeleteRangeResponse, Status> {
     check_size(call, &request)?;
-    match convert::response(run_one(call, convert::delete(request)?, false).await?, |revision| {
-        call.header(revision)
-    }) {
+    match respond(call, convert::delete(request)?, false).await? {
         Response::ResponseDeleteRange(response) => Ok(response),
         _ => Err(mixed_up()),
     }

@@ -136,7 +136,7 @@ impl Page {
 
 fn write_namespace(store: &Store, page: &mut Page) {
     let figures = &store.figures;
-    let status = store.figures.status();
+    let status = figures.status();
     let own = store.host.identity().1;
     let id = store.header(0).unwrap_or_default().member_id;
     page.info(

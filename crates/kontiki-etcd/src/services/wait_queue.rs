@@ -97,14 +97,13 @@ fn changes(
     };
     let responses =
         call.until_aborted(watch::watch(call.clone(), stream::iter(ranges).map(create).boxed()));
-    let decode = |bytes: Bytes| {
-        WatchResponse::decode(bytes).map_err(|error| Status::internal(error.to_string()))
-    };
-    let responses = responses.map(move |response| match decode(response?)? {
-        WatchResponse { canceled: true, compact_revision: 0, cancel_reason, .. } => {
-            Err(Status::unknown(cancel_reason))
+    let responses = responses.map(move |response| {
+        match WatchResponse::decode(response?).map_err(|_| mixed_up())? {
+            WatchResponse { canceled: true, compact_revision: 0, cancel_reason, .. } => {
+                Err(Status::unknown(cancel_reason))
+            }
+            response => Ok(response),
         }
-        response => Ok(response),
     });
     let going = responses.try_take_while(|response| std::future::ready(Ok(!response.canceled)));
     going

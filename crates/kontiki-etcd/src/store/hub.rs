@@ -248,6 +248,11 @@ impl Hub {
             .watchers
             .values()
             .for_each(|names| flag_pending(&mut state.streams, names, state.upto + 1));
+        self.restart_at(state, upto);
+    }
+
+    /// Empties the buffer, and moves the feed to a revision.
+    fn restart_at(&self, state: &mut State, upto: Revision) {
         state.buffered = VecDeque::new();
         state.buffered_bytes = 0;
         state.upto = upto;
@@ -258,10 +263,7 @@ impl Hub {
     pub(super) fn pause_if_idle(&self) -> bool {
         let mut state = self.state.lock();
         if state.streams.is_empty() {
-            state.buffered = VecDeque::new();
-            state.buffered_bytes = 0;
-            state.upto = 0;
-            self.upto.send_replace(0);
+            self.restart_at(&mut state, 0);
         }
         state.streams.is_empty()
     }

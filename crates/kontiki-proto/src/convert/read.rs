@@ -39,7 +39,7 @@ fn row_in(space: Space, row: v1::Row) -> Row {
 
 /// Converts a row with an internal key to protobuf.
 pub(crate) fn row_to(row: Row) -> Result<v1::Row, Reject> {
-    Ok(v1::Row { key: user_key(&row.key)?, value: row.value, version: row.version.0 })
+    Ok(user_row(Row { key: user_key(&row.key)?, ..row }))
 }
 
 /// Converts a row that already has a user key, as the client returns it, to protobuf.
@@ -111,8 +111,8 @@ pub fn get_request(route: Route, level: &ReadLevel, key: &Bytes) -> Result<v1::G
         key: space.user_key(key)?,
         level: read_level_to(level),
         route: Some(route_to(route)),
-        namespace: String::new(),
         namespace_id: space.field(),
+        ..Default::default()
     })
 }
 
@@ -127,10 +127,10 @@ pub fn batch_get_request(
     Ok(v1::BatchGetRequest {
         keys,
         level: read_level_to(level),
-        turn: None,
+
         route: Some(route_to(route)),
-        namespace: String::new(),
         namespace_id: space.field(),
+        ..Default::default()
     })
 }
 
@@ -145,18 +145,16 @@ pub fn scan_request(
     Ok(v1::ScanRequest {
         start,
         end,
-        prefix: Bytes::new(),
+
         reverse: scan.reverse,
         keys_only: scan.keys_only,
         limit: u64::from(scan.rows_max),
         page_bytes_max: scan.bytes_max,
         level: read_level_to(level),
-        not_resumable: false,
-        count_only: false,
-        turn: None,
+
         route: Some(route_to(route)),
-        namespace: String::new(),
         namespace_id: space.field(),
+        ..Default::default()
     })
 }
 
@@ -196,8 +194,8 @@ pub fn changes_request(
         page_rows_max: changes.rows_max,
         page_bytes_max: changes.bytes_max,
         route: Some(route_to(route)),
-        namespace: String::new(),
         namespace_id: space.field(),
+        ..Default::default()
     })
 }
 

@@ -66,8 +66,8 @@ pub fn validate_request(route: Route, reads: &[ReadRange]) -> Result<v1::Validat
     Ok(v1::ValidateRequest {
         reads: reads.iter().map(one).collect::<Result<_, _>>()?,
         route: Some(route_to(route)),
-        namespace: String::new(),
         namespace_id: space.field(),
+        ..Default::default()
     })
 }
 

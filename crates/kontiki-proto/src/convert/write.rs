@@ -248,10 +248,10 @@ pub fn txn_request(route: Route, txn: &Txn) -> Result<v1::WriteRequest, Reject> 
         route: Some(route_to(route)),
         else_branch: otherwise.map(|ops| v1::ElseBranch { ops }),
         after_version: txn.after.0,
-        participant_ids: Vec::new(),
+
         client_level: kontiki_types::Level::NEWEST.into(),
-        namespace: String::new(),
         namespace_id: space.field(),
+        ..Default::default()
     };
     if let [v1::Op { op: Some(v1::op::Op::DeleteRange(range)) }] = &mut request.ops[..] {
         range.paged = txn.is_page();

@@ -18,7 +18,7 @@ const ERRORS_MAX: usize = 3;
 const ERROR_CHARS_MAX: usize = 160;
 
 /// What happened in a chaos test that passed.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Summary {
     test: String,
     seeds: u64,
@@ -39,18 +39,7 @@ pub struct Summary {
 
 impl Summary {
     pub(super) fn new(test: &str) -> Self {
-        Self {
-            test: test.to_owned(),
-            seeds: 0,
-            succeeded: 0,
-            failed: 0,
-            faults: BTreeMap::new(),
-            notes: BTreeMap::new(),
-            errors: BTreeMap::new(),
-            attempts: BTreeMap::new(),
-            late: BTreeMap::new(),
-            refusal: None,
-        }
+        Self { test: test.to_owned(), ..Self::default() }
     }
 
     pub(super) fn add(&mut self, verdict: &Verdict) {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use kontiki_types::{Error, NodeId};
 
 use super::Cluster;
+use crate::builder::millis;
 use crate::links::{How, Set, Trouble};
 
 /// A machine in the simulated network.
@@ -72,7 +73,7 @@ impl Cluster {
         those: impl IntoIterator<Item = B>,
         at_most: Duration,
     ) -> Result<(), Error> {
-        let ms_max = u64::try_from(at_most.as_millis()).unwrap_or(u64::MAX);
+        let ms_max = millis(at_most);
         self.trouble(
             these,
             those,

@@ -6,6 +6,7 @@ use kontiki_types::{Error, ErrorKind, NodeId};
 use tokio::time::sleep;
 
 use super::{Cluster, not_running};
+use crate::builder::millis;
 use crate::host::{Death, Hang, Pace};
 use crate::links::{How, Trouble};
 use crate::{clock, process};
@@ -149,7 +150,7 @@ impl Cluster {
     /// Makes the disk of a node slow: each operation takes up to `at_most`, in whole milliseconds.
     pub async fn slow_disk(&self, node: impl Into<NodeId>, at_most: Duration) -> Result<(), Error> {
         let host = self.host(node)?;
-        let ms = u64::try_from(at_most.as_millis()).unwrap_or(u64::MAX);
+        let ms = millis(at_most);
         self.shared.story.tell(format!("the disk of {} takes up to {ms} ms", host.node));
         host.set_pace(Pace { sync_ms_max: ms, work_ms_max: ms });
         Ok(())
