@@ -192,8 +192,9 @@ impl<K: DecodeKey + fmt::Debug, V: 'static> TableNeedsVersion<K, V> {
         self.build(None)
     }
 
-    fn build(self, version: Option<u32>) -> Table<K, V> {
-        let reader = Arc::new(self.raw.with_version(version));
+    fn build(mut self, version: Option<u32>) -> Table<K, V> {
+        self.raw.version = version;
+        let reader = Arc::new(self.raw);
         Table(Arc::new(Typed {
             raw: reader.through(for_recipe(&reader.client)),
             reader,
@@ -251,16 +252,7 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         &'a self,
         change: impl Fn(&K, V) -> Result<V, CodecError> + Send + Sync + 'a,
     ) -> TableUpgrade<'a> {
-        let table = &self.0;
-        let raw = &self.0.raw;
-        let convert = move |row: &Row| {
-            let (key, old) = table.row(&row.key, &row.value)?;
-            let new = panics::catch(|| change(&key, old).map_err(|why| why.to_string())).flatten();
-            let failed = |why| format!("cannot be upgraded: {why}; correct it, and upgrade again");
-            let new = new.map_err(|why| raw.invalid(&row.key, &failed(why)))?;
-            table.encode(row.key.clone(), &new)
-        };
-        TableUpgrade::new(raw, Arc::new(convert))
+        TableUpgrade::new(&self.0.raw, Arc::new(move |row: &Row| self.0.convert(row, &change)))
     }
 
     /// Declares an index on the result of `value`, which must depend only on its argument. To index

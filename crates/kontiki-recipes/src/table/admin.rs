@@ -55,9 +55,8 @@ impl TableView {
 
         let dropped = async {
             let rows = client.delete_prefix(&table.rows).await?;
-            for part in ["index", "schema-witness"] {
-                client.delete_prefix(format!("{}/.{part}/", table.name)).await?;
-            }
+            client.delete_prefix(&table.entries).await?;
+            client.delete_prefix(&table.witness_list).await?;
             // Tables that earlier releases have written may have this key.
             let mixed = format!("{}/.schema-mixed", table.name).into();
             let records = [&table.position_key, &mixed, &table.schema_key];
@@ -70,7 +69,7 @@ impl TableView {
     /// Returns the names of the indexes that have entries, but that the record does not list.
     pub async fn closed_indexes(&self) -> Result<Vec<String>, Error> {
         let listed = self.schema().await?.map(|schema| schema.indexes).unwrap_or_default();
-        let mut start = Bytes::from(format!("{}/.index/", self.name()));
+        let mut start = self.0.entries.clone();
         let end = key::prefix_end(&start);
         let mut names = Vec::new();
         loop {
@@ -93,7 +92,9 @@ impl TableView {
     /// Returns `None` unless an upgrade has started, and has not finished.
     pub async fn upgrade_progress(&self, rows_max: u64) -> Result<Option<UpgradeProgress>, Error> {
         let table = &self.0;
-        let Some(position) = Stage::read(table).await?.position else { return Ok(None) };
+        let Some(position) = Stage::read(table, table.latest()).await?.position else {
+            return Ok(None);
+        };
         if !position.next.starts_with(table.rows.as_ref()) {
             let rows_done = self.count(rows_max).await?;
             return Ok(Some(UpgradeProgress { is_sweeping: true, rows_done }));

@@ -16,10 +16,9 @@ use kontiki_types::{Error, ErrorKind, Reject, Row, Version, limits};
 use tokio::time::sleep;
 
 use super::change::{Action, Entry};
-use super::hints::{Record, check_not_guessing};
-use super::layout::{RawTable, Span};
+use super::hints::check_not_guessing;
+use super::layout::{Boxed, RawTable, Span};
 use super::schema::{Listed, Mark, Schema};
-use super::witness_leases::Witness;
 use crate::schema_error::SchemaError;
 
 /// How long the writers of a row pause for an upgrade that they keep from committing. It covers
@@ -33,17 +32,17 @@ pub(super) struct Admitted {
     pub(super) schema: Schema,
     /// Whether that differs from the stored record.
     pub(super) is_changed: bool,
-    /// The row version of the stored record.
-    pub(super) record: Version,
+    /// The stored record. A table that only plain handles have written has none.
+    record: Option<Row>,
     /// The unique indexes whose stored entries another function has computed.
     foreign: Vec<String>,
 }
 
-/// Lets a write rely on a record that an earlier call has read. The write must be conditional on
-/// the witness, or else on the record.
-pub(super) struct Permit {
-    pub(super) record: Arc<Record>,
-    pub(super) witness: Option<Witness>,
+impl Admitted {
+    /// Returns the row version of the stored record.
+    pub(super) fn version(&self) -> Version {
+        self.record.as_ref().map_or(Version::ZERO, |row| row.version)
+    }
 }
 
 impl RawTable {
@@ -54,81 +53,74 @@ impl RawTable {
         tx: &mut Transaction,
         key: &Bytes,
         reads_row: bool,
-    ) -> Result<Admitted, Error> {
-        if let Some(Permit { record, .. }) = self.prefetch(tx, key, reads_row).await? {
-            let schema = record.row.as_ref().map(|row| self.parse_schema(row)).transpose()?;
-            return Ok(Admitted {
-                schema: schema.unwrap_or_default(),
-                is_changed: false,
-                record: record.version(),
-                foreign: record.foreign.clone(),
-            });
+    ) -> Result<Arc<Admitted>, Error> {
+        if let Some(admitted) = self.prefetch(tx, key, reads_row).await? {
+            return Ok(admitted);
         }
 
-        let row = tx.get(&self.schema_key).await?;
-        let mut admitted = match &row {
+        let mut admitted = match tx.get(&self.schema_key).await? {
             Some(row) => self.admit_by_record(row).await?,
             // A plain handle creates no record.
             None if self.version()? == 0 => Admitted::default(),
             None => self.admit_first(tx).await?,
         };
-        self.remember(row, &admitted);
-
         if admitted.schema.contended.take_if(|hash| *hash == crc32fast::hash(key)).is_some() {
             // The commit ends the pause for all writers, because the upgrade may have died.
             admitted.is_changed = true;
             sleep(PAUSE_FOR_UPGRADE).await;
         }
+
+        // A record that this transaction has written has no version yet.
+        let is_stored = admitted.record.as_ref().is_none_or(|row| row.version != Version::ZERO);
+        let is_settled = !admitted.is_changed && admitted.schema.contended.is_none() && is_stored;
+        let admitted = Arc::new(admitted);
+        self.hints.lock().admitted = is_settled.then(|| Arc::clone(&admitted));
         Ok(admitted)
     }
 
-    /// Like [`RawTable::admit`], for a write that reads no row and changes no entry.
-    pub(super) async fn admit_blind_write(
-        &self,
-        tx: &mut Transaction,
-        key: &Bytes,
-    ) -> Result<Admitted, Error> {
-        let admitted = self.admit(tx, key, false).await?;
-        if admitted.is_changed {
-            self.put_schema(tx, &admitted.schema);
-        }
-        Ok(admitted)
+    /// Like [`RawTable::admit`], for a write that reads no row and changes no entry. Returns the
+    /// row version of the record before that write.
+    pub(super) fn admit_blind_write<'a>(
+        &'a self,
+        tx: &'a mut Transaction,
+        key: &'a Bytes,
+    ) -> Boxed<'a, Version> {
+        Box::pin(async move {
+            let admitted = self.admit(tx, key, false).await?;
+            if admitted.is_changed {
+                self.put_schema(tx, &admitted.schema);
+            }
+            Ok(admitted.version())
+        })
     }
 
-    pub(super) fn permit(&self, key: &Bytes) -> Option<Permit> {
-        let record = self.hints.lock().record.clone()?;
-        let witness = self.find_witness(key, record.version());
-        Some(Permit { record, witness })
-    }
-
-    /// Reads the record or a witness for it, together with the row if `reads_row`. Returns this
-    /// handle's permit if that is still valid.
+    /// Reads the record or a witness for it, together with the row if `reads_row`. Returns the terms
+    /// of the previous write if they still hold.
     pub(super) async fn prefetch(
         &self,
         tx: &mut Transaction,
         key: &Bytes,
         reads_row: bool,
-    ) -> Result<Option<Permit>, Error> {
+    ) -> Result<Option<Arc<Admitted>>, Error> {
         self.check_namespace(tx)?;
         tx.intend_write();
         let row_key = reads_row.then(|| key.clone());
-        let permit = self.permit(key);
-        let has_record = tx.row_before_writes(&self.schema_key).is_some();
-        let witness = permit.as_ref().and_then(|permit| permit.witness.clone());
+        let mut known = self.hints.lock().admitted.clone();
+        let witness = known.as_ref().and_then(|known| self.find_witness(key, known.version()));
 
-        let mut is_valid = false;
-        if let Some(witness) = witness.filter(|_| !has_record) {
-            is_valid = self.confirm_witness(tx, &witness, row_key.clone()).await?;
-        }
-        if !is_valid {
-            if let Some(permit) = &permit {
-                tx.assume(&self.schema_key, permit.record.row.clone());
+        let is_witnessed = match witness {
+            Some(witness) if tx.row_before_writes(&self.schema_key).is_none() => {
+                self.confirm_witness(tx, &witness, row_key.clone()).await?
+            }
+            _ => false,
+        };
+        if !is_witnessed {
+            if let Some(known) = &known {
+                tx.assume(&self.schema_key, known.record.clone());
             }
             let keys: Vec<_> = row_key.into_iter().chain([self.schema_key.clone()]).collect();
             let found = tx.batch_get(keys).await?.pop().flatten().map(|row| row.version);
-            is_valid = permit
-                .as_ref()
-                .is_some_and(|permit| permit.record.row.as_ref().map(|row| row.version) == found);
+            known.take_if(|known| known.record.as_ref().map(|row| row.version) != found);
         }
 
         // A replica that lacks an earlier write of this handle would make the commit fail.
@@ -136,20 +128,12 @@ impl RawTable {
         if tx.row_before_writes(key).is_some_and(|row| row.version < written) {
             check_not_guessing(tx)?;
         }
-        Ok(permit.filter(|_| is_valid))
+        Ok(known)
     }
 
-    /// Keeps a record for later permits, unless a write would have to change it.
-    fn remember(&self, row: Option<Row>, admitted: &Admitted) {
-        let is_stored = row.as_ref().is_none_or(|row| row.version != Version::ZERO);
-        let is_settled = !admitted.is_changed && admitted.schema.contended.is_none() && is_stored;
-        let record = || Arc::new(Record { row, foreign: admitted.foreign.clone() });
-        self.hints.lock().record = is_settled.then(record);
-    }
-
-    async fn admit_by_record(&self, row: &Row) -> Result<Admitted, Error> {
+    async fn admit_by_record(&self, row: Row) -> Result<Admitted, Error> {
         let version = self.version()?;
-        let stored = self.parse_schema(row)?;
+        let stored = self.parse_schema(&row)?;
         self.check_writer(&stored, version)?;
 
         let mut indexes = BTreeMap::new();
@@ -157,7 +141,7 @@ impl RawTable {
         for index in self.seal() {
             let listed = stored.listed(index);
             let agrees = match listed {
-                _ if self.is_finished_in(row, index).await? => true,
+                _ if self.is_finished_in(&row, index).await? => true,
                 Some(listed) if listed.finished => false,
                 Some(_) if version == stored.version => true,
                 None if !index.is_unique => true,
@@ -171,7 +155,7 @@ impl RawTable {
         }
 
         let schema = Schema { version: version.min(stored.version), indexes, ..stored };
-        Ok(Admitted { is_changed: schema != stored, schema, record: row.version, foreign })
+        Ok(Admitted { is_changed: schema != stored, schema, record: Some(row), foreign })
     }
 
     /// Fails if this handle is outdated, or lacks an index of its own version.
@@ -213,7 +197,7 @@ impl RawTable {
                 index.is_trusted.store(true, Relaxed);
             }
 
-            let entries = ScanOptions::prefix(format!("{}/.index/", self.name));
+            let entries = ScanOptions::prefix(&self.entries);
             if !self.seal().is_empty() && tx.is_vacant(entries).await? {
                 schema.mark = Mark::Exact;
             }

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -31,7 +32,7 @@ const WEIGHT_MAX: usize = 8 * limits::REQUEST_BYTES_MAX;
 
 pub(super) struct Batch<'a> {
     table: &'a RawTable,
-    admitted: Admitted,
+    admitted: Arc<Admitted>,
     /// The rows that exist after the changes so far.
     rows: BTreeMap<Bytes, Row>,
     /// The range and the version of the scan, if one has read the rows.

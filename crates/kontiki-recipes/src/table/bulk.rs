@@ -12,12 +12,15 @@ use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
+use futures::future::try_join;
+use futures::{FutureExt as _, TryStreamExt as _};
 use kontiki_client::Transaction;
 use kontiki_client::toolkit::{TransactionExt as _, transact_guessing};
 use kontiki_types::{Error, ErrorKind, Version, limits};
 
 use super::apply::Applied;
 use super::layout::{Boxed, RawTable, RefusedRow, UndecodableRow};
+use super::pages::Pages;
 use super::source::is_too_large;
 use super::unique::UniqueViolation;
 use crate::schema_error::SchemaError;
@@ -25,17 +28,19 @@ use crate::schema_error::SchemaError;
 /// The weight at which batches aim. Other writes to the partition wait while one is applied.
 pub(super) const BATCH_WEIGHT: usize = limits::ENTRY_BYTES_MAX;
 pub(super) const BATCH_ITEMS_MAX: usize = limits::BATCH_GET_KEYS_MAX;
+/// A task yields after preparing this many rows, so that the previous page's commit can proceed.
+pub(super) const YIELD_ROWS: usize = 128;
 
 /// What a call does to its rows.
 pub(super) trait Job: Send + Sync {
-    type Item: Sync;
+    type Item: Send + Sync;
 
     /// Whether the call goes on after a row that it cannot change.
     const SKIPS_BAD_ROWS: bool;
     /// How often the transaction of a single item may run. That of several runs once.
     const RUNS_MAX: u32 = u32::MAX;
 
-    fn row_key<'a>(&'a self, item: &'a Self::Item) -> &'a Bytes;
+    fn row_key(item: &Self::Item) -> &Bytes;
 
     /// Adds the writes for some items to a transaction.
     fn apply<'a>(&'a self, tx: &'a mut Transaction, items: &'a [Self::Item]) -> Boxed<'a, Applied>;
@@ -73,6 +78,20 @@ impl<'a> Bulk<'a> {
         Self { table, size, has_failed: false, changed: 0, skipped, first_error: None }
     }
 
+    /// Commits each page while the next is read and prepared.
+    pub(super) async fn run_pages<J: Job>(
+        &mut self,
+        job: &mut J,
+        mut pages: Pages<'_, J::Item>,
+    ) -> Result<(), Error> {
+        let mut next = pages.try_next().await;
+        while let Some(page) = next? {
+            // An error of the next page waits until this one is committed.
+            ((), next) = try_join(self.run(job, &page), pages.try_next().map(Ok)).await?;
+        }
+        Ok(())
+    }
+
     pub(super) async fn run<J: Job>(
         &mut self,
         job: &mut J,
@@ -97,7 +116,7 @@ impl<'a> Bulk<'a> {
                     match items {
                         [item] => self.recover(job, item, error).await?,
                         _ if may_be_of_batch(&error) => continue,
-                        _ => return Err(self.table.at_row(job.row_key(&items[0]), error)),
+                        _ => return Err(self.table.at_row(J::row_key(&items[0]), error)),
                     }
                 }
             }
@@ -138,8 +157,8 @@ impl<'a> Bulk<'a> {
     ) -> Result<(), Error> {
         match job.recover(item, error).await {
             Ok(rows) => self.changed += rows,
-            Err(error) if J::SKIPS_BAD_ROWS => self.skip(job.row_key(item), error)?,
-            Err(error) => return Err(self.table.at_row(job.row_key(item), error)),
+            Err(error) if J::SKIPS_BAD_ROWS => self.skip(J::row_key(item), error)?,
+            Err(error) => return Err(self.table.at_row(J::row_key(item), error)),
         }
         Ok(())
     }

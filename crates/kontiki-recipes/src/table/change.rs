@@ -37,7 +37,7 @@ pub(super) enum Action {
 }
 
 /// What happens to the row itself.
-#[derive(PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub(super) enum Write {
     Nothing,
     Put(Bytes, Expiry),
@@ -45,6 +45,7 @@ pub(super) enum Write {
 }
 
 /// The writes for one row.
+#[derive(Clone)]
 pub(super) struct Change {
     pub(super) key: Bytes,
     pub(super) write: Write,

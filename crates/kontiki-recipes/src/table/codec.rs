@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki_client::Key;
-use kontiki_types::Error;
+use kontiki_types::{Error, Row};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -84,9 +84,13 @@ impl<K, V: 'static> Typed<K, V> {
 
     /// Returns the row to store. Rejects a value that readers would not get back.
     pub(super) fn encode(&self, key: Bytes, value: &V) -> Result<NewRow, Error> {
+        self.checked(key, guarded(|| self.codec.encode(value)))
+    }
+
+    fn checked(&self, key: Bytes, encoded: Result<Vec<u8>, CodecError>) -> Result<NewRow, Error> {
         let Self { raw, codec, .. } = self;
         let encoded = guarded(|| {
-            let bytes = codec.encode(value)?;
+            let bytes = encoded?;
             let decoded = Codec::decode(&**codec, &bytes)?;
             if let Some(recode) = raw.recode
                 && let Some(path) =
@@ -104,6 +108,35 @@ impl<K, V: 'static> Typed<K, V> {
 
         let entries = raw.entries(raw.seal(), &key, &decoded)?;
         Ok(NewRow { key, value: bytes.into(), entries })
+    }
+
+    /// Passes a stored row through an upgrade's function. A row that keeps its bytes is decoded and
+    /// encoded only once, because it is known to read back.
+    pub(super) fn convert(
+        &self,
+        row: &Row,
+        change: impl Fn(&K, V) -> Result<V, CodecError>,
+    ) -> Result<NewRow, Error> {
+        let raw = &self.raw;
+        let (key, old) = self.row(&row.key, &row.value)?;
+        let entries = raw.entries(raw.seal(), &row.key, &old);
+
+        let new = guarded(|| change(&key, old)).map_err(|why| {
+            let why = format!("cannot be upgraded: {why}; correct it, and upgrade again");
+            raw.invalid(&row.key, &why)
+        })?;
+        match guarded(|| self.codec.encode(&new)) {
+            Ok(bytes) if bytes == row.value => {
+                Ok(NewRow { key: row.key.clone(), value: row.value.clone(), entries: entries? })
+            }
+            bytes => self.checked(row.key.clone(), bytes),
+        }
+    }
+
+    /// Decodes the key of the row that an index entry points to.
+    pub(super) fn target(&self, entry: &Row) -> Result<K, Error> {
+        guarded(|| Ok((self.decode_key)(&Key::default(), &entry.value)?))
+            .or_else(|_| self.key(&self.raw.target(entry)))
     }
 
     pub(super) fn key(&self, key: &[u8]) -> Result<K, Error> {

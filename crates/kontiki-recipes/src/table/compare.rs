@@ -2,15 +2,18 @@
 //!
 //! Checksums tell which indexes differ, by scans alone. Only the entries of those are looked up.
 
+use std::future::ready;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::TryStreamExt as _;
+use kontiki_client::Key;
 use kontiki_types::{Error, Row, Version};
 
 use super::change::Entry;
-use super::layout::{RawIndex, RawTable};
+use super::layout::{RawIndex, RawTable, Span};
 use super::pages::Pages;
 use super::source::{Fetcher, Source};
 
@@ -54,13 +57,13 @@ impl RawTable {
         mut indexes: Vec<Arc<RawIndex>>,
         patience: Duration,
     ) -> Result<Vec<Arc<RawIndex>>, Error> {
-        let mut prefixes: Vec<_> = indexes.iter().map(|index| &index.entries).collect();
-        prefixes.extend((!indexes.is_empty()).then_some(&self.rows));
-        let mut pages = Pages::new(self, &prefixes, patience);
+        let mut spans: Vec<_> = indexes.iter().map(|index| Span::prefix(&index.entries)).collect();
+        spans.extend((!indexes.is_empty()).then(|| Span::prefix(&self.rows)));
+        let mut pages = self.pages(spans, patience, |page, _| Box::pin(ready(Ok(page))));
 
         // The sum of an index is `None` once a row has no value for it.
         let mut sums = vec![Some(0_u64); indexes.len()];
-        while let Some((page, _)) = pages.next().await? {
+        while let Some(page) = pages.try_next().await? {
             for Row { key, value, .. } in &page {
                 let of_index = |index: &Arc<RawIndex>| key.starts_with(index.entries.as_ref());
                 if let Some(at) = indexes.iter().position(of_index) {
@@ -86,24 +89,21 @@ impl RawTable {
         Ok(indexes)
     }
 
-    /// Returns the mismatches of the next page of entries or rows, or `None` after the last.
-    pub(super) async fn mismatches(
-        &self,
-        index: &Arc<RawIndex>,
-        pages: &mut Pages<'_>,
-    ) -> Result<Option<Vec<RawMismatch>>, Error> {
-        while let Some((page, at)) = pages.next().await? {
-            let found = if page.first().is_some_and(|it| it.key.starts_with(self.rows.as_ref())) {
-                self.of_rows(index, page, at).await
+    /// Returns the mismatches among the keys below some prefixes: that of the index, or of the rows.
+    pub(super) fn mismatches<'a>(
+        &'a self,
+        index: &'a Arc<RawIndex>,
+        prefixes: &[&Key],
+        patience: Duration,
+    ) -> Pages<'a, RawMismatch> {
+        let spans = prefixes.iter().map(|prefix| Span::prefix(prefix)).collect();
+        self.pages(spans, patience, move |page, at| {
+            if page.first().is_some_and(|it| it.key.starts_with(self.rows.as_ref())) {
+                Box::pin(self.of_rows(index, page, at))
             } else {
-                self.of_entries(index, page, at).await
-            };
-            match found {
-                Ok(found) => return Ok(Some(found)),
-                Err(error) => pages.repeat(error).await?,
+                Box::pin(self.of_entries(index, page, at))
             }
-        }
-        Ok(None)
+        })
     }
 
     async fn of_entries(

@@ -8,13 +8,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use kontiki_client::{Key, Transaction, WriteBatch};
 use kontiki_types::counter::{self, Increment};
-use kontiki_types::{Error, ErrorKind, OpResult};
+use kontiki_types::{Error, ErrorKind, OpResult, Version};
 
-use super::admission::Permit;
 use super::codec::Typed;
 use super::expiry::Expiry;
 use super::layout::{Boxed, RawTable};
-use super::witness_leases::Witness;
 
 impl<K> Typed<K, i64> {
     /// Returns the new value.
@@ -38,10 +36,12 @@ impl<K> Typed<K, i64> {
         key: Key,
         increment: Increment,
     ) -> Result<(), Error> {
-        if self.raw.adds_blindly() {
-            return self.raw.add_blindly_in(tx, key.into(), increment).await;
+        if !self.raw.adds_blindly() {
+            return self.read_and_add(tx, key, increment).await.map(drop);
         }
-        self.read_and_add(tx, key, increment).await.map(drop)
+        self.raw.admit_blind_write(tx, &Bytes::from(&key)).await?;
+        tx.also(WriteBatch::new().add(key, increment));
+        Ok(())
     }
 
     async fn read_and_add(
@@ -78,29 +78,16 @@ impl RawTable {
         self.recode.is_some() && self.seal().is_empty()
     }
 
-    fn add_blindly_in<'a>(
-        &'a self,
-        tx: &'a mut Transaction,
-        key: Bytes,
-        increment: Increment,
-    ) -> Boxed<'a, ()> {
-        Box::pin(async move {
-            self.admit_blind_write(tx, &key).await?;
-            tx.also(WriteBatch::new().add(key, increment));
-            Ok(())
-        })
-    }
-
     /// Returns the new value, or `None` if the record keeps changing. This is no transaction,
     /// because a commit does not return the results of its operations.
     fn add_blindly<'a>(&'a self, key: &'a Bytes, increment: Increment) -> Boxed<'a, Option<i64>> {
         Box::pin(async move {
-            let if_record = |version| WriteBatch::new().if_version(&self.schema_key, version);
-            if let Some(Permit { record, witness }) = self.permit(key) {
-                let condition = witness
-                    .as_ref()
-                    .map_or_else(|| if_record(record.version()), Witness::if_unchanged);
-                if let Some(sum) = self.add_if(condition, key, increment).await? {
+            let known = self.hints.lock().admitted.as_ref().map(|known| known.version());
+            if let Some(record) = known {
+                let witness = self.find_witness(key, record);
+                let unchanged =
+                    witness.as_ref().map_or((&self.schema_key, record), |it| (&it.key, it.version));
+                if let Some(sum) = self.add_if(unchanged, key, increment).await? {
                     return Ok(Some(sum));
                 }
                 if let Some(witness) = &witness {
@@ -109,19 +96,20 @@ impl RawTable {
             }
 
             let admit = self.client.transact_with(async |tx| self.admit_blind_write(tx, key).await);
-            let (admitted, written) = admit.await?;
-            self.add_if(if_record(written.unwrap_or(admitted.record)), key, increment).await
+            let (read, written) = admit.await?;
+            self.add_if((&self.schema_key, written.unwrap_or(read)), key, increment).await
         })
     }
 
-    /// Returns the new value, or `None` if the condition does not hold.
+    /// Returns the new value, or `None` unless the record or its witness has this version.
     async fn add_if(
         &self,
-        condition: WriteBatch,
+        (unchanged, version): (&Bytes, Version),
         key: &Bytes,
         increment: Increment,
     ) -> Result<Option<i64>, Error> {
-        let reply = match self.client.write(condition.add(key, increment)).await {
+        let add = WriteBatch::new().if_version(unchanged, version).add(key, increment);
+        let reply = match self.client.write(add).await {
             Err(error) if error.kind() == ErrorKind::ConditionFailed => return Ok(None),
             reply => reply?,
         };

@@ -17,7 +17,6 @@ use super::bulk::{Bulk, Job};
 use super::expiry::Expiry;
 use super::layout::{Boxed, Span};
 use super::lookup::{Lookup, RawQuery};
-use super::select::Found;
 use super::source::{Source, is_too_large};
 
 const FIRST_BATCH_ROWS: usize = 1024;
@@ -26,6 +25,13 @@ const PAGE_KEYS_MAX: u64 = 8192;
 const SCANS_MAX: usize = 8;
 /// The maximum number of rows and entries that one transaction deletes.
 const KEYS_MAX: usize = limits::WRITE_RAISED_OPS_MAX;
+
+/// A row that the scan has found.
+struct Found {
+    /// The key of the index entry, or that of the row again.
+    at: Bytes,
+    row_key: Bytes,
+}
 
 struct Deletion<'a> {
     query: &'a RawQuery,
@@ -69,11 +75,11 @@ impl RawQuery {
             let table = &self.table;
             let mut changes = Vec::new();
             if table.seal().is_empty() {
-                for key in self.keys(Some(tx)).await? {
+                for Row { key, .. } in self.entries(Some(tx)).await? {
                     changes.push(table.change(&key, None, None, Expiry::Never)?);
                 }
             } else {
-                for row in self.fetch(Some(tx)).await? {
+                for (_, row) in self.fetch(Some(tx)).await? {
                     // A lookup also returns the rows that it cannot check.
                     self.found_at(&row)?;
                     changes.push(table.change(&row.key, Some(&row), None, Expiry::Never)?);
@@ -159,7 +165,8 @@ impl Deletion<'_> {
                 is_bounded = true;
             }
 
-            let found: Vec<_> = page.into_iter().map(|scanned| self.query.found(scanned)).collect();
+            let found = |it: Row| Found { row_key: self.query.table.target(&it), at: it.key };
+            let found: Vec<_> = page.into_iter().map(found).collect();
             bulk.run(self, &found).await?;
         }
     }
@@ -199,20 +206,24 @@ impl Job for Deletion<'_> {
 
     const SKIPS_BAD_ROWS: bool = true;
 
-    fn row_key<'a>(&'a self, found: &'a Found) -> &'a Bytes {
+    fn row_key(found: &Found) -> &Bytes {
         &found.row_key
     }
 
     fn apply<'a>(&'a self, tx: &'a mut Transaction, items: &'a [Found]) -> Boxed<'a, Applied> {
         Box::pin(async move {
+            let RawQuery { table, span, .. } = self.query;
             let keys = items.iter().map(|found| found.row_key.clone()).collect();
-            let mut batch =
-                Batch::read(&self.query.table, tx, keys, !self.query.uses_index()).await?;
+            let mut batch = Batch::read(table, tx, keys, !self.query.uses_index()).await?;
             for found in items {
-                if let Some(row) = batch.row(&found.row_key)
-                    && self.is_selected(row, found)?
-                {
-                    batch.set(&found.row_key, None, Expiry::Never)?;
+                let Some(row) = batch.row(&found.row_key) else { continue };
+                let change = table.change(&row.key, Some(row), None, Expiry::Never)?;
+
+                // The entries that go usually show that the row is selected, without decoding it
+                // again.
+                let has_entry = change.edits.iter().any(|(_, entry)| entry.key == found.at);
+                if (has_entry && !span.may_repeat_rows) || self.is_selected(row, found)? {
+                    batch.push(change)?;
                 }
             }
             batch.apply(tx).await

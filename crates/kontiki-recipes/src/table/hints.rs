@@ -9,32 +9,24 @@ use std::sync::Arc;
 
 use kontiki_client::Transaction;
 use kontiki_client::toolkit::TransactionExt as _;
-use kontiki_types::{Error, ErrorKind, Row, Version};
+use kontiki_types::{Error, ErrorKind, PartitionId, Version};
+
+use super::admission::Admitted;
+use super::witness_leases::Partition;
 
 /// After this many consecutive puts of new rows, a put assumes that its row is new too.
 const INSERTS_MIN: u32 = 8;
 
-/// A schema record that lets this handle write, and that such a write leaves as it is.
-pub(super) struct Record {
-    /// `None` in a table that only plain handles have written.
-    pub(super) row: Option<Row>,
-    /// The unique indexes whose stored entries another function has computed.
-    pub(super) foreign: Vec<String>,
-}
-
-impl Record {
-    pub(super) fn version(&self) -> Version {
-        self.row.as_ref().map_or(Version::ZERO, |row| row.version)
-    }
-}
-
 #[derive(Default)]
 pub(super) struct Hints {
-    pub(super) record: Option<Arc<Record>>,
+    /// The terms of the last write, if that has left the record as it was.
+    pub(super) admitted: Option<Arc<Admitted>>,
     /// The hashes and versions of the latest rows, by the last byte of the hash, which limits their
     /// number.
     written: BTreeMap<u8, (u32, Version)>,
     inserts: u32,
+    /// The handle's witness in each partition to which it writes.
+    pub(super) partitions: BTreeMap<PartitionId, Partition>,
 }
 
 impl Hints {

@@ -104,7 +104,7 @@ impl RawTable {
         let posting = |entry: Row| {
             // The pointer is taken from the key, so that a damaged value cannot disturb the order.
             let value = entry.key.slice(term.value.as_ref().len()..);
-            Row { key: [self.rows.as_ref(), &value].concat().into(), value, ..entry }
+            Row { key: self.row_key(&value), value, ..entry }
         };
         Ok(entries.await?.into_iter().map(posting).collect())
     }

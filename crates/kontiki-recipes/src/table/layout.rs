@@ -23,7 +23,6 @@ use parking_lot::Mutex;
 
 use super::hints::Hints;
 use super::key_like::{PrefixLike, RangeLike};
-use super::witness_leases::Witnesses;
 use crate::calls::NAME_BYTES_MAX;
 use crate::panics;
 use crate::tuples::{ends_in_string, format_tuple};
@@ -79,14 +78,15 @@ pub(super) struct RawTable {
     pub(super) name: String,
     /// The prefix of all rows.
     pub(super) rows: Key,
+    /// The prefix of the entries of all indexes.
+    pub(super) entries: Bytes,
     pub(super) schema_key: Bytes,
     pub(super) position_key: Bytes,
     /// The prefix of the keys that list the witnesses of all handles.
     pub(super) witness_list: Key,
     pub(super) hints: Arc<Mutex<Hints>>,
-    pub(super) witnesses: Arc<Witnesses>,
     /// `None` for a plain table.
-    version: Option<u32>,
+    pub(super) version: Option<u32>,
     pub(super) values: Arc<dyn Values>,
     /// Present if the values are JSON.
     pub(super) recode: Option<Recode>,
@@ -124,11 +124,11 @@ impl RawTable {
             client: client.clone(),
             name: name.to_owned(),
             rows: Key::new(format!("{name}/.rows/")),
+            entries: format!("{name}/.index/").into(),
             schema_key: format!("{name}/.schema").into(),
             position_key: format!("{name}/.upgrade").into(),
             witness_list: Key::new(format!("{name}/.schema-witness/")),
             hints: Arc::default(),
-            witnesses: Arc::default(),
             version: None,
             values,
             recode,
@@ -136,10 +136,6 @@ impl RawTable {
             declared: Arc::new(Mutex::new(Some(Vec::new()))),
             sealed: Arc::default(),
         })
-    }
-
-    pub(super) fn with_version(self, version: Option<u32>) -> Self {
-        Self { version, ..self }
     }
 
     /// Returns the same table, with another client of the same namespace.
@@ -237,12 +233,17 @@ impl RawTable {
         row_key.slice(self.rows.as_ref().len()..)
     }
 
+    /// The inverse of [`RawTable::pointer`].
+    pub(super) fn row_key(&self, pointer: &[u8]) -> Bytes {
+        [self.rows.as_ref(), pointer].concat().into()
+    }
+
     /// Returns the key of the row that an index entry points to. The key is truncated to the size
     /// limit, so that reading it is valid even if the entry is corrupt.
     pub(super) fn target(&self, entry: &Row) -> Bytes {
-        let mut target = [self.rows.as_ref(), &entry.value[..]].concat();
+        let mut target = self.row_key(&entry.value);
         target.truncate(limits::KEY_BYTES_MAX);
-        target.into()
+        target
     }
 
     pub(super) fn decode(&self, key: &[u8], value: &[u8]) -> Result<Box<dyn Any>, Error> {

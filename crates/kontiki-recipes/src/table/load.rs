@@ -8,20 +8,17 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
-use futures::future::join;
+use futures::{StreamExt as _, stream};
 use kontiki_client::Transaction;
 use kontiki_types::{Error, Row, Version};
 
 use super::apply::Applied;
 use super::batch::Batch;
-use super::bulk::{BATCH_ITEMS_MAX, BATCH_WEIGHT, Bulk, Job};
+use super::bulk::{BATCH_ITEMS_MAX, BATCH_WEIGHT, Bulk, Job, YIELD_ROWS};
 use super::change::NewRow;
 use super::expiry::Expiry;
 use super::layout::{Boxed, RawTable};
 use crate::unknown_fields::{Order, is_same};
-
-/// The task yields after encoding this many rows, so that the previous page's commit can proceed.
-const YIELD_ROWS: usize = 128;
 
 /// The application's rows. It must be fused.
 pub(super) type Input<'a> = Box<dyn Iterator<Item = Result<NewRow, Error>> + Send + 'a>;
@@ -48,15 +45,17 @@ impl RawTable {
             let [were_new, has_guessed_wrong] = Default::default();
             let mut load = Load { table: self, existing, were_new, has_guessed_wrong };
             let mut bulk = Bulk::new(self, BATCH_ITEMS_MAX);
-            let ended = load.run(&mut bulk, input.peekable()).await;
+            let pages = stream::try_unfold(input.peekable(), next_page);
+            let ended = bulk.run_pages(&mut load, pages.boxed()).await;
             bulk.finish(ended, if existing == Existing::Refuse { "inserted" } else { "written" })
         })
     }
 }
 
-/// Returns an empty page at the end. A bad row fails only once the rows before it have been
-/// returned.
-async fn next_page(input: &mut Peekable<Input<'_>>) -> Result<Vec<NewRow>, Error> {
+/// Returns a page and the rest. A bad row fails only once the rows before it have been returned.
+async fn next_page<Rows: Iterator<Item = Result<NewRow, Error>>>(
+    mut input: Peekable<Rows>,
+) -> Result<Option<(Vec<NewRow>, Peekable<Rows>)>, Error> {
     let mut page = Vec::new();
     let mut weight = 0;
     while weight < BATCH_WEIGHT
@@ -68,24 +67,10 @@ async fn next_page(input: &mut Peekable<Input<'_>>) -> Result<Vec<NewRow>, Error
             tokio::task::yield_now().await;
         }
     }
-    Ok(page)
+    Ok((!page.is_empty()).then_some((page, input)))
 }
 
 impl Load<'_> {
-    async fn run(
-        &mut self,
-        bulk: &mut Bulk<'_>,
-        mut input: Peekable<Input<'_>>,
-    ) -> Result<(), Error> {
-        let mut page = next_page(&mut input).await?;
-        while !page.is_empty() {
-            let (written, next) = join(bulk.run(self, &page), next_page(&mut input)).await;
-            written?;
-            page = next?;
-        }
-        Ok(())
-    }
-
     /// Returns the row that replaces an existing one, or `None` if that has the same value.
     fn replacement(&self, old: &Row, new: &NewRow) -> Result<Option<NewRow>, Error> {
         let table = self.table;
@@ -106,7 +91,7 @@ impl Job for Load<'_> {
 
     const SKIPS_BAD_ROWS: bool = false;
 
-    fn row_key<'a>(&'a self, row: &'a NewRow) -> &'a Bytes {
+    fn row_key(row: &NewRow) -> &Bytes {
         &row.key
     }
 

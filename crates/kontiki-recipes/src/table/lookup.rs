@@ -26,16 +26,12 @@ pub(super) struct RawQuery {
 }
 
 impl RawQuery {
-    pub(super) fn indexes(&self) -> impl Iterator<Item = &Arc<RawIndex>> {
-        self.index.iter().chain(self.terms.iter().map(|term| &term.index))
-    }
-
     pub(super) fn uses_index(&self) -> bool {
-        self.indexes().next().is_some()
+        self.index.is_some() || !self.terms.is_empty()
     }
 
-    /// Returns the first `wanted` keys in a part of the query's span. Those of a query that uses an
-    /// index come with pointers to their rows, and may be stale.
+    /// Returns the first `wanted` keys in a part of the query's span. Each has a pointer to its row as
+    /// its value. Those of a query that uses an index may be stale.
     pub(super) async fn scan(
         &self,
         source: &mut Source<'_>,
@@ -46,7 +42,13 @@ impl RawQuery {
             return self.table.intersect(source, &self.terms, part.clone(), wanted).await;
         }
         let options = part.options().limit(wanted);
-        source.scan(if self.index.is_some() { options } else { options.keys_only() }).await
+        if self.index.is_some() {
+            return source.scan(options).await;
+        }
+
+        let mut rows = source.scan(options.keys_only()).await?;
+        rows.iter_mut().for_each(|row| row.value = self.table.pointer(&row.key));
+        Ok(rows)
     }
 
     /// Returns the key at which the query finds a row that its scan has pointed to, unless the row
@@ -96,10 +98,12 @@ impl Lookup {
         if !query.uses_index() {
             return Ok(None);
         }
-        let indexes: Vec<_> = query.indexes().collect();
+        let of_terms = query.terms.iter().map(|term| &term.index);
+        let indexes: Vec<_> = query.index.iter().chain(of_terms).cloned().collect();
+        let record = source.get(vec![query.table.schema_key.clone()]).await?.pop().flatten();
         Ok(Some(Self {
             query: query.clone(),
-            is_exact: query.table.check_finished(source, &indexes).await?,
+            is_exact: query.table.check_record(source, record, &indexes).await?,
             span: query.span.clone(),
             entries: VecDeque::new(),
             rows: Fetcher::new(VecDeque::new()),
@@ -157,7 +161,7 @@ impl Lookup {
     pub(super) async fn collect<T>(
         mut self,
         source: &mut Source<'_>,
-        item: fn(Bytes, Row) -> T,
+        item: impl Fn(Bytes, Row) -> T,
     ) -> Result<Vec<T>, Error> {
         let mut items = Vec::new();
         while let Some((entry, row)) = self.next(source).await? {

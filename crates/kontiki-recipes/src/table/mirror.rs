@@ -33,7 +33,7 @@ pub struct TableMirror<K, V> {
     table: Arc<Typed<K, V>>,
     state: watch::Receiver<State>,
     /// The copy has all writes up to this version. It rises after the rows have changed, and also
-    /// without a change.
+    /// without a change. A failure of the watch notifies its receivers too.
     reached: watch::Receiver<Version>,
 }
 
@@ -131,25 +131,22 @@ impl<K: EncodeKey, V: 'static> TableMirror<K, V> {
                     let Some(page) = pages.try_next().await? else { return Ok(()) };
                     newest = page.changes.iter().map(|change| change.version).max();
                 }
-                reached
-                    .wait_for(|reached| Some(*reached) >= newest)
-                    .await
-                    .map_err(|_| stopped())?;
+                let is_reached = |reached: &Version| Some(*reached) >= newest;
+                reached.wait_for(is_reached).await.map_err(|_| stopped())?;
             }
         })
     }
 
     async fn reach(&self, version: Version) -> Result<(), Error> {
         let mut reached = self.reached.clone();
-        let mut state = self.state.clone();
-        let reaching = async { reached.wait_for(|reached| *reached >= version).await.is_ok() };
-        let is_reached = tokio::select! {
-            biased;
-            is_reached = reaching => is_reached,
-            error = failure(&mut state) => return Err(error),
-        };
-        self.state.borrow().rows()?;
-        if is_reached { Ok(()) } else { Err(stopped()) }
+        loop {
+            let is_reached = *reached.borrow_and_update() >= version;
+            self.state.borrow().rows()?;
+            if is_reached {
+                return Ok(());
+            }
+            reached.changed().await.map_err(|_| stopped())?;
+        }
     }
 
     /// Returns an upper bound on the staleness of the copy: it reflects every write acknowledged
@@ -165,12 +162,6 @@ impl<K: EncodeKey, V: 'static> TableMirror<K, V> {
             self.state.borrow().rows()?.range(span.start..span.end).map(copy).collect();
         rows.iter().map(|(key, value)| self.table.row(key, value)).collect()
     }
-}
-
-/// Waits until the watch fails.
-async fn failure(state: &mut watch::Receiver<State>) -> Error {
-    let failed = state.wait_for(|state| state.rows.is_err()).await;
-    failed.ok().and_then(|state| state.rows().err()).unwrap_or_else(stopped)
 }
 
 fn stopped() -> Error {
@@ -226,6 +217,7 @@ fn start(
                         failures = 0;
                     }
                     sender.send_modify(|state| state.rows = Err(error.clone()));
+                    progress.send_modify(|_| {});
                     back_off(&error, &mut failures).await;
                     changes = client.watch(options.clone());
                 }

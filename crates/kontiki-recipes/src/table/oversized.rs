@@ -20,7 +20,7 @@ const _: () = assert!(ENTRIES_MAX < limits::WRITE_RAISED_OPS_MAX);
 const _: () = assert!(ENTRIES_BYTES_MAX < limits::REQUEST_BYTES_MAX);
 
 /// Returns the number and the size of some entries.
-fn measure<'e>(edits: impl Iterator<Item = &'e (Action, Entry)>) -> (usize, usize) {
+pub(super) fn measure<'e>(edits: impl Iterator<Item = &'e (Action, Entry)>) -> (usize, usize) {
     let size = |entry: &Entry| entry.key.len() * (1 + usize::from(entry.index.is_unique));
     edits.fold((0, 0), |(count, bytes), (_, entry)| (count + 1, bytes + size(entry)))
 }
@@ -29,8 +29,16 @@ impl RawTable {
     /// Refuses edits that take a row beyond a limit. A row that is beyond it already may shrink.
     pub(super) fn check_entries(&self, key: &[u8], edits: &[(Action, Entry)]) -> Result<(), Error> {
         let without = |left_out| measure(edits.iter().filter(|(action, _)| *action != left_out));
-        let (count, bytes) = without(Action::Remove);
-        let (old_count, old_bytes) = without(Action::Add);
+        self.check_size(key, without(Action::Remove), without(Action::Add))
+    }
+
+    /// Fails if the [`measure`] of some entries exceeds both the limits and an older measure.
+    pub(super) fn check_size(
+        &self,
+        key: &[u8],
+        (count, bytes): (usize, usize),
+        (old_count, old_bytes): (usize, usize),
+    ) -> Result<(), Error> {
         let excess = if count > ENTRIES_MAX.max(old_count) {
             format!("{count} index entries, and the limit is {ENTRIES_MAX}")
         } else if bytes > ENTRIES_BYTES_MAX.max(old_bytes) {
@@ -39,23 +47,6 @@ impl RawTable {
             return Ok(());
         };
         Err(self.invalid(key, &format!("needs {excess}; keep those values in rows of their own")))
-    }
-
-    /// Fails unless one write can hold these edits of a row.
-    pub(super) fn check_fit<'e>(
-        &self,
-        key: &[u8],
-        edits: impl Iterator<Item = &'e (Action, Entry)>,
-    ) -> Result<(), Error> {
-        let (count, bytes) = measure(edits);
-        if count <= ENTRIES_MAX && bytes <= ENTRIES_BYTES_MAX {
-            return Ok(());
-        }
-        let why = format!(
-            "needs {count} index entries of {bytes} bytes changed at once, and the limits are \
-             {ENTRIES_MAX} and {ENTRIES_BYTES_MAX}; keep those values in rows of their own"
-        );
-        Err(self.invalid(key, &why))
     }
 
     /// Deletes a row if it is selected, and afterwards its entries. Returns whether it has done so.

@@ -3,83 +3,85 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures::TryStreamExt as _;
-use kontiki_client::Key;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt as _, TryStreamExt as _};
 use kontiki_types::{Error, ErrorKind, ReadLevel, Row, Version, limits};
 use tokio::time::{Instant, sleep};
 
-use super::layout::{RawTable, Span};
+use super::layout::{Boxed, RawTable, Span};
 use crate::calls::RETRY_AFTER;
 
 const PAGE_KEYS_MAX: u32 = 2048;
 
-pub(super) struct Pages<'a> {
+pub(super) type Pages<'a, T> = BoxStream<'a, Result<Vec<T>, Error>>;
+
+/// Converts the keys of a page, given the version at which they were read.
+type Examine<'a, T> = Box<dyn Fn(Vec<Row>, Version) -> Boxed<'a, Vec<T>> + Send + Sync + 'a>;
+
+struct Reader<'a, T> {
     table: &'a RawTable,
     unread: Vec<Span>,
-    /// Where the first range continues, once the caller is done with the last page.
-    resume: Option<Bytes>,
     snapshot: Option<Version>,
-    /// For how long it waits for the end of an outage.
-    patience: Duration,
-    failing_since: Option<Instant>,
+    examine: Examine<'a, T>,
 }
 
-impl<'a> Pages<'a> {
-    /// Reads the keys below each prefix in turn.
-    pub(super) fn new(table: &'a RawTable, prefixes: &[&Key], patience: Duration) -> Self {
-        let unread = prefixes.iter().map(|prefix| Span::prefix(prefix)).collect();
-        Self { table, unread, resume: None, snapshot: None, patience, failing_since: None }
+impl RawTable {
+    /// Reads each span in turn. A page is read and examined again if either step fails, for as long
+    /// as `patience` waits for the end of an outage.
+    pub(super) fn pages<'a, T: Send + 'a>(
+        &'a self,
+        spans: Vec<Span>,
+        patience: Duration,
+        examine: impl Fn(Vec<Row>, Version) -> Boxed<'a, Vec<T>> + Send + Sync + 'a,
+    ) -> Pages<'a, T> {
+        let examine = Box::new(examine);
+        let reader = Reader { table: self, unread: spans, snapshot: None, examine };
+        let pages = stream::try_unfold(reader, move |mut reader| async move {
+            Ok(reader.next(patience).await?.map(|page| (page, reader)))
+        });
+        pages.boxed()
     }
+}
 
-    /// Returns some keys below one prefix, and the version at which they were read.
-    pub(super) async fn next(&mut self) -> Result<Option<(Vec<Row>, Version)>, Error> {
-        if let Some(resume) = self.resume.take() {
-            self.unread[0].start = resume;
-            self.unread.retain(|span| !span.is_empty());
-            self.failing_since = None;
-        }
+impl<T> Reader<'_, T> {
+    async fn next(&mut self, patience: Duration) -> Result<Option<Vec<T>>, Error> {
+        self.unread.retain(|span| !span.is_empty());
+        let mut failing_since = None;
         while !self.unread.is_empty() {
-            match self.read().await {
+            let error = match self.read().await {
                 Ok(page) => return Ok(Some(page)),
-                Err(error) => self.repeat(error).await?,
+                Err(error) => error,
+            };
+
+            let is_first = failing_since.is_none();
+            let is_patient = failing_since.get_or_insert_with(Instant::now).elapsed() < patience;
+            if error.kind() == ErrorKind::Version && (is_first || is_patient) {
+                self.snapshot = None;
+            } else if error.is_transient() && is_patient {
+                sleep(RETRY_AFTER).await;
+            } else {
+                return Err(error);
             }
         }
         Ok(None)
     }
 
-    /// Makes the next page the same as the last, on which a read has failed. Returns the error if
-    /// that would not help.
-    pub(super) async fn repeat(&mut self, error: Error) -> Result<(), Error> {
-        let is_first = self.failing_since.is_none();
-        let is_patient =
-            self.failing_since.get_or_insert_with(Instant::now).elapsed() < self.patience;
-        if error.kind() == ErrorKind::Version && (is_first || is_patient) {
-            self.snapshot = None;
-        } else if error.is_transient() && is_patient {
-            sleep(RETRY_AFTER).await;
-        } else {
-            return Err(error);
-        }
-        self.resume = None;
-        Ok(())
-    }
-
-    async fn read(&mut self) -> Result<(Vec<Row>, Version), Error> {
+    async fn read(&mut self) -> Result<Vec<T>, Error> {
         let table = self.table;
-        let first_entry = Bytes::from(format!("{}/.index/", table.name));
         let version = match self.snapshot {
             Some(version) => version,
-            None => *self.snapshot.insert(table.snapshot_version(first_entry).await?),
+            None => *self.snapshot.insert(table.snapshot_version(table.entries.clone()).await?),
         };
 
-        let span = &self.unread[0];
+        let span = &mut self.unread[0];
         let options = span.options().level(ReadLevel::Snapshot(version));
         let options =
             options.limit(PAGE_KEYS_MAX.into()).page(PAGE_KEYS_MAX, limits::SCAN_PAGE_BYTES_MAX);
         let page = table.client.scan_pages(options).try_next().await?;
         let (rows, resume) = page.map(|page| (page.rows, page.resume)).unwrap_or_default();
-        self.resume = Some(resume.unwrap_or_else(|| span.end.clone()));
-        Ok((rows, version))
+
+        let items = (self.examine)(rows, version).await?;
+        span.start = resume.unwrap_or_else(|| span.end.clone());
+        Ok(items)
     }
 }

@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use bytes::Bytes;
 use futures::future::ready;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _, TryFutureExt as _};
@@ -191,7 +192,8 @@ impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
 
         // One further row shows whether there is a next page.
         span.limit = span.limit.min(rows.saturating_add(1));
-        let mut found = query.with_span(span).page().await?;
+        let mut found =
+            self.rows(query.with_span(span), None, |at, row| Ok((at.clone(), row))).await?;
         let has_more = found.len() as u64 > rows;
         found.truncate(found.len() - usize::from(has_more));
 
@@ -200,21 +202,21 @@ impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
         let next = last.map(|(position, _)| {
             Cursor::new(&query.span, &query.terms, rows_so_far, &position[prefix.as_ref().len()..])
         });
-        let rows = found.iter().map(|(_, row)| self.table.row(&row.key, &row.value));
+        let rows = found.into_iter().map(|(_, row)| row);
         Ok(Page { rows: rows.collect::<Result<_, _>>()?, next })
     }
 
     /// Reads all selected rows into memory. Use [`Query::limit`] or [`Query::stream`] if there may
     /// be many.
     pub async fn fetch(self) -> Result<Vec<(K, V)>, Error> {
-        self.collect(None).await
+        self.rows(self.reader()?, None, |_, row| row).await
     }
 
     /// Like [`Query::fetch`], but inside a transaction, whose own writes it sees. A concurrent
     /// insert into the range is a conflict. Each row that is read through an index counts towards
     /// `limits::WRITE_RAISED_CONDITIONS_MAX`.
     pub async fn fetch_in(self, tx: &mut Transaction) -> Result<Vec<(K, V)>, Error> {
-        self.collect(Some(tx)).await
+        self.rows(self.reader()?, Some(tx), |_, row| row).await
     }
 
     /// Like [`Query::fetch`], but returns only the keys of the rows. It reads their values only
@@ -323,30 +325,40 @@ impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
     }
 
     async fn collect_keys(self, tx: Option<&mut Transaction>) -> Result<Vec<K>, Error> {
-        let keys = self.reader()?.keys(tx).await?;
-        keys.iter().map(|key| self.table.key(key)).collect()
+        let entries = self.reader()?.entries(tx).await?;
+        let mut keys = Vec::with_capacity(entries.len());
+        for entry in &entries {
+            keys.push(self.table.target(entry)?);
+        }
+        Ok(keys)
     }
 
-    async fn collect(self, tx: Option<&mut Transaction>) -> Result<Vec<(K, V)>, Error> {
-        let query = self.reader()?;
-        if let Some(index) = query.index.as_ref().filter(|_| tx.is_none())
-            && let Some(lookup) = query.short_lookup().await?
-            && let Some(rows) = lookup.select(|entry, row| {
+    /// Decodes the rows of a query. `item` also receives the key at which each was found.
+    async fn rows<T>(
+        &self,
+        query: RawQuery,
+        mut tx: Option<&mut Transaction>,
+        item: impl Fn(&Bytes, Result<(K, V), Error>) -> Result<T, Error>,
+    ) -> Result<Vec<T>, Error> {
+        if let Some(index) = &query.index
+            && let Some(candidates) = query.candidates(tx.as_deref_mut()).await?
+            && let Some(items) = candidates.select(|entry, row| {
                 // A row is decoded once, both to verify its entry and for the caller.
                 let (key, value) = self.table.row(&row.key, &row.value)?;
                 let entries = query.table.entries_of_decoded(index, &row.key, &value)?;
-                Ok(entries.is_found_at(&query.span, &entry.key).then_some((key, value)))
+                let is_found = entries.is_found_at(&query.span, &entry.key);
+                is_found.then(|| item(&entry.key, Ok((key, value)))).transpose()
             })
         {
-            return Ok(rows);
+            return Ok(items);
         }
 
         let rows = query.fetch(tx).await?;
-        let mut decoded = Vec::with_capacity(rows.len());
-        for row in rows {
-            decoded.push(self.table.row(&row.key, &row.value)?);
+        let mut items = Vec::with_capacity(rows.len());
+        for (at, Row { key, value, .. }) in rows {
+            items.push(item(at.as_ref().unwrap_or(&key), self.table.row(&key, &value))?);
         }
-        Ok(decoded)
+        Ok(items)
     }
 }
 

@@ -1,5 +1,6 @@
 //! Reads single rows as bytes, by key or through a unique index.
 
+use std::slice;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -13,6 +14,10 @@ use super::schema::Mark;
 use super::source::{Source, is_too_large};
 
 impl RawTable {
+    pub(super) fn latest(&self) -> Source<'_> {
+        Source::Latest(&self.client)
+    }
+
     pub(super) fn get<'a>(
         &'a self,
         tx: Option<&'a mut Transaction>,
@@ -62,14 +67,14 @@ impl RawTable {
         })
     }
 
-    /// Fails if an index may lack rows in the state that `source` reads. Returns whether they also
-    /// have no stale entries there.
-    pub(super) async fn check_finished(
+    /// Fails if an index may lack rows in the state that `source` reads, which has this record.
+    /// Returns whether they also have no stale entries there.
+    pub(super) async fn check_record(
         &self,
         source: &mut Source<'_>,
-        indexes: &[&Arc<RawIndex>],
+        record: Option<Row>,
+        indexes: &[Arc<RawIndex>],
     ) -> Result<bool, Error> {
-        let record = source.get(vec![self.schema_key.clone()]).await?.pop().flatten();
         for index in indexes {
             let is_finished = match &record {
                 Some(record) => self.is_finished_in(record, index).await?,
@@ -94,8 +99,8 @@ impl RawTable {
     ) -> Boxed<'a, Option<Row>> {
         Box::pin(async move {
             self.check_namespace(tx)?;
-            tx.batch_get(vec![entry_key.clone(), self.schema_key.clone()]).await?;
-            self.check_finished(&mut Source::Transaction(tx), &[index]).await?;
+            let record = tx.batch_get([entry_key, &self.schema_key]).await?.pop().flatten();
+            self.check_record(&mut Source::Transaction(tx), record, slice::from_ref(index)).await?;
             self.owner_in(tx, index, entry_key).await
         })
     }

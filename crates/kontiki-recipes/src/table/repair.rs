@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::TryStreamExt as _;
 use kontiki_client::{Transaction, copied};
 use kontiki_types::{Error, Row};
 
@@ -26,11 +27,13 @@ pub(super) const FIRST_BATCH_ENTRIES: usize = 256;
 pub(super) struct Repair<'a>(pub(super) &'a RawTable);
 
 impl RawTable {
-    /// Returns the pages in which an index may have mismatches.
-    async fn suspect_pages(&self, index: &Arc<RawIndex>) -> Result<Pages<'_>, Error> {
+    async fn all_mismatches<'a>(
+        &'a self,
+        index: &'a Arc<RawIndex>,
+    ) -> Result<Pages<'a, RawMismatch>, Error> {
         let is_exact = self.differing(vec![Arc::clone(index)], Duration::ZERO).await?.is_empty();
         let both = [&index.entries, &self.rows];
-        Ok(Pages::new(self, if is_exact { &[] } else { &both }, Duration::ZERO))
+        Ok(self.mismatches(index, if is_exact { &[] } else { &both }, Duration::ZERO))
     }
 
     /// Returns the kind of each mismatch, and the key of its row.
@@ -39,10 +42,10 @@ impl RawTable {
         index: &'a Arc<RawIndex>,
     ) -> Boxed<'a, Vec<(MismatchKind, Bytes)>> {
         Box::pin(async move {
-            let mut pages = self.suspect_pages(index).await?;
+            let mut pages = self.all_mismatches(index).await?;
             let mut found = Vec::new();
             while found.len() < MISMATCHES_MAX
-                && let Some(mut page) = self.mismatches(index, &mut pages).await?
+                && let Some(mut page) = pages.try_next().await?
             {
                 page.retain(|it| it.kind != MismatchKind::Invalid || it.entry.key.is_empty());
                 // The original keys would keep the buffer of their whole page alive.
@@ -59,14 +62,7 @@ impl RawTable {
             index.is_trusted.store(true, Relaxed);
 
             let mut bulk = Bulk::new(self, FIRST_BATCH_ENTRIES);
-            let ended = async {
-                let mut pages = self.suspect_pages(index).await?;
-                while let Some(page) = self.mismatches(index, &mut pages).await? {
-                    bulk.run(&mut Repair(self), &page).await?;
-                }
-                Ok(())
-            };
-            let ended = ended.await;
+            let ended = bulk.run_pages(&mut Repair(self), self.all_mismatches(index).await?).await;
             bulk.finish(ended, "indexed again")
         })
     }
@@ -93,7 +89,7 @@ impl Job for Repair<'_> {
 
     const SKIPS_BAD_ROWS: bool = true;
 
-    fn row_key<'a>(&'a self, mismatch: &'a RawMismatch) -> &'a Bytes {
+    fn row_key(mismatch: &RawMismatch) -> &Bytes {
         &mismatch.entry.row_key
     }
 

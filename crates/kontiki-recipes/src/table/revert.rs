@@ -13,7 +13,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use kontiki_client::toolkit::moving_clock_at;
 use kontiki_client::{Transaction, copied};
 use kontiki_types::lease::{Lifetime, Ttl};
-use kontiki_types::{Error, ReadLevel, Reject, Row, Version, key};
+use kontiki_types::{Error, Reject, Row, Version, key};
 
 use super::apply::Applied;
 use super::batch::Batch;
@@ -23,6 +23,7 @@ use super::expiry::Expiry;
 use super::layout::{Boxed, RawTable};
 use super::lookup::RawQuery;
 use super::schema::Schema;
+use super::source::{Source, is_too_large};
 use super::unique::UniqueViolation;
 use super::upgrade::Stage;
 
@@ -39,6 +40,8 @@ pub(super) type Check<'a> = &'a (dyn Fn(&Row) -> Result<(), Error> + Sync);
 struct Wanted {
     row: NewRow,
     expiry: Expiry,
+    /// Whether the row is only deleted for now, so that it gives up its unique values.
+    vacates: bool,
 }
 
 struct Reversion<'a> {
@@ -47,8 +50,9 @@ struct Reversion<'a> {
     /// The record and the upgrade at that version.
     then: Stage,
     check: Check<'a>,
-    /// The rows that need a unique value which another row has.
-    blocked: Vec<Wanted>,
+    /// The rows that need a unique value which another row has. It is `None` once they have their
+    /// turn.
+    blocked: Option<Vec<Wanted>>,
 }
 
 impl RawQuery {
@@ -56,11 +60,10 @@ impl RawQuery {
     pub(super) fn revert(self, version: Version, check: Check<'_>) -> Boxed<'_, u64> {
         Box::pin(async move {
             let table = &*self.table;
-            let keys = [&table.schema_key, &table.position_key];
-            let then = table.client.batch_get(keys, ReadLevel::Snapshot(version)).await?;
-            let then = Stage::of(table, &then)?;
-            let mut reversion = Reversion { table, version, then, check, blocked: Vec::new() };
-            reversion.check_not_upgraded(Stage::read(table).await?.schema)?;
+            let then = Stage::read(table, Source::Snapshot(&table.client, version)).await?;
+            let mut reversion =
+                Reversion { table, version, then, check, blocked: Some(Vec::new()) };
+            reversion.check_not_upgraded(Stage::read(table, table.latest()).await?.schema)?;
 
             let mut bulk = Bulk::new(table, CONCURRENT_ROWS_MAX);
             let mut pages = self.clone().stream(Some(version)).chunks(CONCURRENT_ROWS_MAX);
@@ -109,7 +112,7 @@ impl Reversion<'_> {
         let compared = join_all(comparisons).await;
         for (row, wanted) in rows.iter().zip(compared) {
             match wanted {
-                Ok(wanted) => changed.extend(wanted),
+                Ok(wanted) => changed.extend(wanted.map(|wanted| vec![wanted])),
                 Err(error) => bulk.skip(&row.key, error)?,
             }
         }
@@ -127,7 +130,7 @@ impl Reversion<'_> {
         (self.check)(row)?;
         // The originals would keep the buffer of their whole page alive.
         let row = Row { key: copied(&row.key), value: copied(&row.value), version: row.version };
-        Ok(Some(Wanted { row: self.table.indexed(&row)?, expiry }))
+        Ok(Some(Wanted { row: self.table.indexed(&row)?, expiry, vacates: false }))
     }
 
     /// Returns the expiry that gives a row its earlier deadline, or `None` if it needs no write.
@@ -165,39 +168,50 @@ impl Reversion<'_> {
         };
         Ok(Some(Expiry::after(left)))
     }
-
-    /// Reads some rows for a write, unless an upgrade has begun since the call did.
-    async fn batch(&self, tx: &mut Transaction, keys: Vec<Bytes>) -> Result<Batch<'_>, Error> {
-        self.check_not_upgraded(self.table.stored_schema(tx).await?)?;
-        Batch::read(self.table, tx, keys, false).await
-    }
 }
 
 impl Job for Reversion<'_> {
-    type Item = Wanted;
+    /// One row, or the steps of a cycle, which belong in one transaction.
+    type Item = Vec<Wanted>;
 
     const SKIPS_BAD_ROWS: bool = true;
 
-    fn row_key<'a>(&'a self, wanted: &'a Wanted) -> &'a Bytes {
-        &wanted.row.key
+    fn row_key(group: &Self::Item) -> &Bytes {
+        &group[0].row.key
     }
 
-    fn apply<'a>(&'a self, tx: &'a mut Transaction, items: &'a [Wanted]) -> Boxed<'a, Applied> {
+    fn apply<'a>(&'a self, tx: &'a mut Transaction, items: &'a [Self::Item]) -> Boxed<'a, Applied> {
         Box::pin(async move {
-            let keys = items.iter().map(|wanted| wanted.row.key.clone()).collect();
-            let mut batch = self.batch(tx, keys).await?;
-            for Wanted { row, expiry } in items {
-                batch.set(&row.key, Some(row.clone()), *expiry)?;
+            self.check_not_upgraded(self.table.stored_schema(tx).await?)?;
+            let keys = items.iter().flatten().map(|wanted| wanted.row.key.clone()).collect();
+            let mut batch = Batch::read(self.table, tx, keys, false).await?;
+
+            let mut rows = 0;
+            for Wanted { row, expiry, vacates } in items.iter().flatten() {
+                batch.set(&row.key, (!vacates).then(|| row.clone()), *expiry)?;
+                rows += u64::from(!vacates);
             }
-            batch.apply(tx).await
+            Ok(Applied { rows, ..batch.apply(tx).await? })
         })
     }
 
-    fn recover<'a>(&'a mut self, wanted: &'a Wanted, error: Error) -> Boxed<'a, u64> {
+    /// Defers a row whose unique value is taken, and breaks up a cycle that no transaction can hold.
+    fn recover<'a>(&'a mut self, group: &'a Vec<Wanted>, error: Error) -> Boxed<'a, u64> {
         Box::pin(async move {
-            UniqueViolation::of(&error).ok_or_else(|| error.clone())?;
-            self.blocked.push(wanted.clone());
-            Ok(0)
+            if let Some(blocked) = &mut self.blocked
+                && UniqueViolation::of(&error).is_some()
+            {
+                blocked.extend_from_slice(group);
+                return Ok(0);
+            }
+            if group.len() == 1 || !is_too_large(&error) {
+                return Err(error);
+            }
+
+            let singles: Vec<_> = group.chunks(1).map(<[Wanted]>::to_vec).collect();
+            let mut bulk = Bulk::new(self.table, CONCURRENT_ROWS_MAX);
+            let ended = bulk.run(self, &singles).await;
+            bulk.finish(ended, "reverted")
         })
     }
 }

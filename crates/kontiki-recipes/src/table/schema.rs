@@ -35,14 +35,6 @@ impl Mark {
             _ => Self::None,
         }
     }
-
-    fn suffix(self) -> &'static [u8] {
-        match self {
-            Self::None => b"",
-            Self::Watched => b" ",
-            Self::Exact => b"\t",
-        }
-    }
 }
 
 /// The content of `NAME/.schema`. A field that a later release adds may restrict writers, so it
@@ -76,6 +68,17 @@ pub(super) struct Listed {
 }
 
 impl Schema {
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut value = serde_json::to_vec(self).expect("JSON can hold every schema");
+        match self.mark {
+            _ if self.expiring || self.indexes.is_empty() => {}
+            Mark::None => {}
+            Mark::Watched => value.push(b' '),
+            Mark::Exact => value.push(b'\t'),
+        }
+        value
+    }
+
     pub(super) fn listed(&self, index: &RawIndex) -> Option<Listed> {
         self.indexes.get(&index.name).copied().filter(|listed| listed.unique == index.is_unique)
     }
@@ -115,11 +118,7 @@ impl RawTable {
     }
 
     pub(super) fn put_schema(&self, tx: &mut Transaction, schema: &Schema) {
-        let mut value = serde_json::to_vec(schema).expect("JSON can hold every schema");
-        if !schema.expiring && !schema.indexes.is_empty() {
-            value.extend(schema.mark.suffix());
-        }
-        tx.put(self.schema_key.clone(), value);
+        tx.put(&self.schema_key, schema.encode());
     }
 
     pub(super) fn unfinished(&self, index: &RawIndex) -> Error {

@@ -3,7 +3,6 @@
 //! A query reads rows to verify index entries. For keys and numbers, a long query leaves that out
 //! if the index is exact.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bytes::Bytes;
@@ -13,23 +12,15 @@ use kontiki_client::toolkit::transact_reading;
 use kontiki_client::{Key, Transaction, copied};
 use kontiki_types::{Error, Reject, Row, Version};
 
-use super::layout::{Boxed, RawIndex, Span};
+use super::layout::{Boxed, Span};
 use super::lookup::{Lookup, RawQuery};
-use super::source::{PAGE_KEYS_MAX, Source, is_too_large};
+use super::source::{PAGE_KEYS_MAX, Source};
 
 /// A query of up to this many index entries needs no snapshot.
-const SHORT_ENTRIES_MAX: u64 = 128;
+const FEW_ENTRIES_MAX: u64 = 128;
 
-/// A row that a scan has found.
-#[derive(Clone)]
-pub(super) struct Found {
-    /// The key of the index entry, or that of the row again.
-    pub(super) at: Bytes,
-    pub(super) row_key: Bytes,
-}
-
-/// The first index entries of a query, from one linearizable state.
-pub(super) struct ShortLookup {
+/// The first index entries of a query, from one state. They may be stale.
+pub(super) struct Candidates {
     /// Each entry whose row exists, with that row.
     rows: Vec<(Row, Row)>,
     /// Whether only a write to a raw key can have left a stale entry.
@@ -39,9 +30,9 @@ pub(super) struct ShortLookup {
     limit: u64,
 }
 
-impl ShortLookup {
+impl Candidates {
     /// Converts the rows that the query finds. Returns `None` if it needs more entries, or meets a
-    /// bad row. The caller then reads a snapshot, which handles both.
+    /// bad row. The caller then uses a [`Lookup`], which handles both.
     pub(super) fn select<T>(
         self,
         found: impl Fn(Row, Row) -> Result<Option<T>, Error>,
@@ -61,12 +52,7 @@ impl RawQuery {
     }
 
     pub(super) fn with_span(&self, span: Span) -> Self {
-        Self {
-            table: Arc::clone(&self.table),
-            index: self.index.clone(),
-            span,
-            terms: self.terms.clone(),
-        }
+        Self { span, ..self.clone() }
     }
 
     /// Narrows the query to the rows that another selects. Neither has an `index`.
@@ -83,13 +69,6 @@ impl RawQuery {
             return Ok(());
         };
         Err(Reject::invalid(why).into())
-    }
-
-    /// Returns the row that a scanned key stands for.
-    pub(super) fn found(&self, scanned: Row) -> Found {
-        let row_key =
-            if self.index.is_some() { self.table.target(&scanned) } else { scanned.key.clone() };
-        Found { at: scanned.key, row_key }
     }
 
     /// Returns the latest version at which the query can be read. A single scan needs none, because
@@ -121,71 +100,52 @@ impl RawQuery {
             let wanted = rest.skip.min(PAGE_KEYS_MAX as u64);
             let page = self.with_span(Span { limit: wanted, ..rest.clone() }).find(source).await?;
             rest = match page.get(wanted as usize - 1) {
-                Some(last) => Span { skip: rest.skip - wanted, ..self.span.rest_after(&last.at) },
+                Some(last) => Span { skip: rest.skip - wanted, ..self.span.rest_after(&last.key) },
                 None => Span { start: rest.end.clone(), skip: 0, ..rest },
             };
         }
         Ok(self.with_span(rest))
     }
 
-    async fn find(&self, source: &mut Source<'_>) -> Result<Vec<Found>, Error> {
+    /// Returns the entries of the selected rows, in the form of [`RawQuery::scan`].
+    async fn find(&self, source: &mut Source<'_>) -> Result<Vec<Row>, Error> {
         match Lookup::new(self, source).await? {
             // The key is copied, because it may share its memory with the values of a whole
             // response.
             Some(lookup) if !lookup.is_exact || self.span.may_repeat_rows => {
-                lookup.collect(source, |at, row| Found { at, row_key: copied(row.key) }).await
+                let pointer = |row: &Row| copied(self.table.pointer(&row.key));
+                lookup.collect(source, |key, row| Row { key, value: pointer(&row), ..row }).await
             }
-            _ => {
-                let scanned = self.scan(source, &self.span, self.span.limit).await?;
-                Ok(scanned.into_iter().map(|scanned| self.found(scanned)).collect())
-            }
+            _ => self.scan(source, &self.span, self.span.limit).await,
         }
     }
 
-    /// Returns the stored keys of the rows that [`RawQuery::fetch`] would return.
-    pub(super) fn keys<'a>(&'a self, tx: Option<&'a mut Transaction>) -> Boxed<'a, Vec<Bytes>> {
+    /// Returns an entry that points to each row that [`RawQuery::fetch`] would return.
+    pub(super) fn entries<'a>(&'a self, tx: Option<&'a mut Transaction>) -> Boxed<'a, Vec<Row>> {
         Box::pin(async move {
             if tx.is_none()
-                && let Some(keys) = self.short_keys().await?
+                && let Some(entries) = self.short_entries().await?
             {
-                return Ok(keys);
+                return Ok(entries);
             }
             let mut source = self.source(tx).await?;
-            let found = self.skip(&mut source).await?.find(&mut source).await?;
-            Ok(found.into_iter().map(|found| found.row_key).collect())
+            self.skip(&mut source).await?.find(&mut source).await
         })
     }
 
-    pub(super) fn fetch<'a>(&'a self, tx: Option<&'a mut Transaction>) -> Boxed<'a, Vec<Row>> {
-        Box::pin(self.collect(tx, |row| row, |_, row| row))
-    }
-
-    /// Converts each row, which the query has found either at its own key or at an entry.
-    async fn collect<'a, T>(
+    /// Returns the rows. If the query uses an index, each comes with the key at which it was found.
+    pub(super) fn fetch<'a>(
         &'a self,
         tx: Option<&'a mut Transaction>,
-        by_key: fn(Row) -> T,
-        by_entry: fn(Bytes, Row) -> T,
-    ) -> Result<Vec<T>, Error> {
-        let mut source = self.source(tx).await?;
-        let rest = self.skip(&mut source).await?;
-        match Lookup::new(&rest, &mut source).await? {
-            None => Ok(source.scan(rest.span.options()).await?.into_iter().map(by_key).collect()),
-            Some(lookup) => lookup.collect(&mut source, by_entry).await,
-        }
-    }
-
-    /// Returns the rows, each with the key at which the query has found it.
-    pub(super) fn page(&self) -> Boxed<'_, Vec<(Bytes, Row)>> {
+    ) -> Boxed<'a, Vec<(Option<Bytes>, Row)>> {
         Box::pin(async move {
-            if let Some(lookup) = self.short_lookup().await?
-                && let Some(rows) = lookup.select(|entry, row| {
-                    Ok(self.found_at(&row)?.filter(|at| *at == entry.key).map(|at| (at, row)))
-                })
-            {
-                return Ok(rows);
+            let mut source = self.source(tx).await?;
+            let rest = self.skip(&mut source).await?;
+            if let Some(lookup) = Lookup::new(&rest, &mut source).await? {
+                return lookup.collect(&mut source, |at, row| (Some(at), row)).await;
             }
-            self.collect(None, |row| (row.key.clone(), row), |at, row| (at, row)).await
+            let rows = source.scan(rest.span.options()).await?;
+            Ok(rows.into_iter().map(|row| (None, row)).collect())
         })
     }
 
@@ -214,9 +174,9 @@ impl RawQuery {
     pub(super) fn count<'a>(&'a self, tx: Option<&'a mut Transaction>) -> Boxed<'a, u64> {
         Box::pin(async move {
             if tx.is_none()
-                && let Some(keys) = self.short_keys().await?
+                && let Some(entries) = self.short_entries().await?
             {
-                return Ok(keys.len() as u64);
+                return Ok(entries.len() as u64);
             }
 
             let mut source = self.source(tx).await?;
@@ -231,59 +191,71 @@ impl RawQuery {
         })
     }
 
-    /// Returns the keys of a short query's rows. In an exact index, it decodes only the rows that
+    /// Returns the valid entries of a short query. In an exact index, it decodes only the rows that
     /// are newer than their entries.
-    async fn short_keys(&self) -> Result<Option<Vec<Bytes>>, Error> {
-        let Some(lookup) = self.short_lookup().await? else { return Ok(None) };
-        let is_exact = lookup.is_exact && !self.span.may_repeat_rows;
-        Ok(lookup.select(|entry, row| {
+    async fn short_entries(&self) -> Result<Option<Vec<Row>>, Error> {
+        let Some(candidates) = self.few_candidates().await? else { return Ok(None) };
+        let is_exact = candidates.is_exact && !self.span.may_repeat_rows;
+        Ok(candidates.select(|entry, row| {
             let is_proven = is_exact && row.version <= entry.version;
-            Ok((is_proven || self.found_at(&row)? == Some(entry.key)).then_some(row.key))
+            Ok((is_proven || self.found_at(&row)?.as_ref() == Some(&entry.key)).then_some(entry))
         }))
     }
 
-    /// Reads a few entries of the query's index and their rows, in a transaction, which needs no
-    /// snapshot. Returns `None` if the query is not short, or if a write has interfered.
-    pub(super) fn short_lookup(&self) -> Boxed<'_, Option<ShortLookup>> {
+    /// Reads the entries of the query's index and their rows, without decoding any. Returns `None`
+    /// if a [`Lookup`] would read less.
+    pub(super) fn candidates<'a>(
+        &'a self,
+        tx: Option<&'a mut Transaction>,
+    ) -> Boxed<'a, Option<Candidates>> {
         Box::pin(async move {
-            let Self { table, index: Some(index), span: span @ Span { skip: 0, .. }, .. } = self
-            else {
+            if tx.is_none()
+                && let Some(candidates) = self.few_candidates().await?
+            {
+                return Ok(Some(candidates));
+            }
+            if self.index.is_none() || self.span.skip > 0 || self.span.may_repeat_rows {
                 return Ok(None);
-            };
-            let has_run = &AtomicBool::new(false);
-            transact_reading(&table.client, [&span.start, &table.schema_key], async move |tx| {
-                if has_run.swap(true, Relaxed) {
-                    Ok(None)
-                } else {
-                    self.short_lookup_in(tx, index).await
-                }
-            })
-            .await
+            }
+            self.candidates_in(&mut self.source(tx).await?, self.span.limit).await
         })
     }
 
-    async fn short_lookup_in(
+    /// Reads a few candidates in a transaction, which needs no snapshot. Returns `None` if the query
+    /// has more, or if a write has interfered.
+    async fn few_candidates(&self) -> Result<Option<Candidates>, Error> {
+        let Self { table, index: Some(_), span: span @ Span { skip: 0, .. }, .. } = self else {
+            return Ok(None);
+        };
+        let has_run = &AtomicBool::new(false);
+        let read = async move |tx: &mut Transaction| {
+            if has_run.swap(true, Relaxed) {
+                return Ok(None);
+            }
+            self.candidates_in(&mut Source::Transaction(tx), span.limit.min(FEW_ENTRIES_MAX)).await
+        };
+        transact_reading(&table.client, [&span.start, &table.schema_key], read).await
+    }
+
+    /// Returns `None` if the query needs more than `wanted` entries.
+    async fn candidates_in(
         &self,
-        tx: &mut Transaction,
-        index: &Arc<RawIndex>,
-    ) -> Result<Option<ShortLookup>, Error> {
+        source: &mut Source<'_>,
+        wanted: u64,
+    ) -> Result<Option<Candidates>, Error> {
         let Self { table, span, .. } = self;
-        let wanted = span.limit.min(SHORT_ENTRIES_MAX);
-        let entries = tx.scan(span.options().limit(wanted)).await?;
+        let entries = source.scan(span.options().limit(wanted)).await?;
         let is_complete = (entries.len() as u64) < wanted;
         if !is_complete && wanted < span.limit {
             return Ok(None);
         }
 
         let targets = entries.iter().map(|entry| table.target(entry));
-        let keys: Vec<_> = targets.chain([table.schema_key.clone()]).collect();
-        let rows = match tx.batch_get(keys).await {
-            Err(error) if is_too_large(&error) => return Ok(None),
-            rows => rows?,
-        };
-        let is_exact = table.check_finished(&mut Source::Transaction(tx), &[index]).await?;
+        let mut rows = source.get_many(targets.chain([table.schema_key.clone()]).collect()).await?;
+        let is_exact =
+            table.check_record(source, rows.pop().flatten(), self.index.as_slice()).await?;
 
         let rows = entries.into_iter().zip(rows).filter_map(|(entry, row)| Some((entry, row?)));
-        Ok(Some(ShortLookup { rows: rows.collect(), is_exact, is_complete, limit: span.limit }))
+        Ok(Some(Candidates { rows: rows.collect(), is_exact, is_complete, limit: span.limit }))
     }
 }

@@ -14,12 +14,13 @@ mod rehearsal;
 mod rewrite;
 mod stage;
 
+use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use futures::{StreamExt as _, TryStreamExt as _};
 use kontiki_client::Transaction;
-use kontiki_client::toolkit::TransactionExt as _;
 use kontiki_types::{Error, ErrorKind, Reject, Version};
 use tokio::time::{Instant, sleep};
 
@@ -29,11 +30,11 @@ pub use self::rehearsal::Rehearsal;
 use self::stage::Position;
 pub(super) use self::stage::Stage;
 use super::bulk::Bulk;
-use super::compare::MismatchKind;
-use super::layout::{Boxed, RawIndex, RawTable, Span};
-use super::pages::Pages;
+use super::compare::{MismatchKind, RawMismatch};
+use super::layout::{Boxed, RawIndex, RawTable};
 use super::repair::{FIRST_BATCH_ENTRIES, Repair};
 use super::schema::{Listed, Mark, Schema};
+use super::source::Source;
 use crate::calls::RETRY_AFTER;
 
 const FIRST_BATCH_ROWS: usize = 128;
@@ -68,7 +69,7 @@ impl<'a> Plan<'a> {
 
                 let Some(failure) = self.rehearse(&stage).await?.failure() else { break };
                 // The rehearsal may have seen the work of a concurrent upgrade.
-                if Stage::read(table).await? == stage {
+                if Stage::read(table, table.latest()).await? == stage {
                     return Err(failure);
                 }
             }
@@ -121,7 +122,7 @@ impl Upgrade<'_> {
             self.compare_indexes(&schema).await?;
             self.is_prepared = true;
         }
-        self.rewrite(bulk, position.next).await?;
+        self.rewrite(bulk, position).await?;
 
         let finish = |schema: &mut Schema| {
             schema.indexes.values_mut().for_each(|listed| listed.finished = true);
@@ -147,12 +148,12 @@ impl Upgrade<'_> {
         tx: &mut Transaction,
     ) -> Result<Option<((Schema, Position), Version)>, Error> {
         let table = self.table;
-        let (stage, stored) = Stage::read_in(table, tx).await?;
+        let stage = Stage::read(table, Source::Transaction(tx)).await?;
         if stage.is_done(table, self.version) {
             return Ok(None);
         }
         if stage.is_under_way(table, self.version) {
-            return Ok(stage.schema.zip(stage.position).map(|state| (state, stored)));
+            return Ok(stage.schema.zip(stage.position).map(|state| (state, stage.moved)));
         }
 
         if self.seen != Version::ZERO {
@@ -163,13 +164,8 @@ impl Upgrade<'_> {
             );
             return Err(Reject::invalid(why).into());
         }
-        let mut schema = table.admit(tx, &table.schema_key, false).await?.schema;
-        let rows = Span::prefix(&table.rows);
-        if let Some(refusal) = self.plan.refusal(&stage, self.version)
-            && !tx.is_vacant(rows.options()).await?
-        {
-            return Err(refusal);
-        }
+        let mut schema = table.admit(tx, &table.schema_key, false).await?.schema.clone();
+        self.plan.check_step(&stage, self.version, Source::Transaction(tx)).await?;
 
         schema.min_version = self.version;
         schema.version = self.version;
@@ -181,10 +177,10 @@ impl Upgrade<'_> {
             schema.indexes.insert(index.name.clone(), listed);
         }
         let changed_until = stage.changed_until(table, self.version);
-        let position = Position { next: rows.start, changed_until };
+        let position = Position { next: table.rows.range().0, changed_until };
         table.put_schema(tx, &schema);
         tx.put(&table.position_key, position.encode());
-        Ok(Some(((schema, position), stored)))
+        Ok(Some(((schema, position), stage.moved)))
     }
 
     /// Edits the record, and returns the position. Fails unless this call still has the lead.
@@ -193,8 +189,8 @@ impl Upgrade<'_> {
         tx: &mut Transaction,
         edit: impl FnOnce(&mut Schema),
     ) -> Result<Position, Error> {
-        let (stage, stored) = Stage::read_in(self.table, tx).await?;
-        let has_lead = stored == self.seen && stage.is_under_way(self.table, self.version);
+        let stage = Stage::read(self.table, Source::Transaction(tx)).await?;
+        let has_lead = stage.moved == self.seen && stage.is_under_way(self.table, self.version);
         let Some((stored, position)) = stage.schema.zip(stage.position).filter(|_| has_lead) else {
             let why = "another call has taken over the upgrade; call `upgrade` again";
             return Err(Error::new(ErrorKind::Unavailable, why));
@@ -218,7 +214,11 @@ impl Upgrade<'_> {
         finished.iter().for_each(|index| index.is_trusted.store(true, Relaxed));
 
         for index in table.differing(finished, STALL_MAX).await? {
-            if self.lacks_rows(&index).await? {
+            let of_rows = table.mismatches(&index, &[&table.rows], STALL_MAX);
+            let is_lacking = |page: Vec<RawMismatch>| {
+                ready(page.iter().any(|mismatch| mismatch.kind != MismatchKind::Invalid))
+            };
+            if of_rows.try_any(is_lacking).await? {
                 let listed = Listed { unique: index.is_unique, finished: false };
                 let unfinish =
                     |schema: &mut Schema| _ = schema.indexes.insert(index.name.clone(), listed);
@@ -232,25 +232,16 @@ impl Upgrade<'_> {
         Ok(())
     }
 
-    async fn lacks_rows(&self, index: &Arc<RawIndex>) -> Result<bool, Error> {
-        let mut pages = Pages::new(self.table, &[&self.table.rows], STALL_MAX);
-        while let Some(page) = self.table.mismatches(index, &mut pages).await? {
-            if page.iter().any(|mismatch| mismatch.kind != MismatchKind::Invalid) {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
-
     /// A row that can be indexed only in its new form loses its entries too, because its rewrite
     /// could not find them.
     async fn delete_stale(&self, index: &Arc<RawIndex>) -> Result<(), Error> {
-        let mut pages = Pages::new(self.table, &[&index.entries], STALL_MAX);
-        let mut bulk = Bulk::new(self.table, FIRST_BATCH_ENTRIES);
-        while let Some(mut page) = self.table.mismatches(index, &mut pages).await? {
+        let pages = self.table.mismatches(index, &[&index.entries], STALL_MAX);
+        let stale = pages.map_ok(|mut page| {
             page.iter_mut().for_each(|mismatch| mismatch.kind = MismatchKind::Stale);
-            bulk.run(&mut Repair(self.table), &page).await?;
-        }
+            page
+        });
+        let mut bulk = Bulk::new(self.table, FIRST_BATCH_ENTRIES);
+        bulk.run_pages(&mut Repair(self.table), stale.boxed()).await?;
         bulk.finish(Ok(()), "indexed again").map(drop)
     }
 }

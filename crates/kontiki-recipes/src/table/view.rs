@@ -85,8 +85,7 @@ impl TableSchema {
         let mut schema = self.stored.clone();
         schema.indexes.clear();
         let Row { key, version, .. } = &self.record;
-        let value = serde_json::to_vec(&schema).expect("JSON can hold every schema");
-        WriteBatch::new().if_version(key.clone(), *version).put(key.clone(), value)
+        WriteBatch::new().if_version(key, *version).put(key, schema.encode())
     }
 
     /// Returns whether a write to `[start, end)` could make the rows and a listed index differ. An
@@ -168,7 +167,7 @@ impl TableView {
 
     /// Returns the key under which a row is stored, given its key as an encoded tuple.
     pub fn stored_key(&self, key: &[u8]) -> Bytes {
-        [self.0.rows.as_ref(), key].concat().into()
+        self.0.row_key(key)
     }
 
     /// Reads the row whose key is this encoded tuple.

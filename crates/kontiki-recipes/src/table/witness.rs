@@ -18,11 +18,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use kontiki_client::toolkit::TransactionExt as _;
 use kontiki_client::{ScanOptions, Transaction, WriteBatch};
-use kontiki_types::{Error, ErrorKind, KeyRange, PartitionId, Row, Version, key};
+use kontiki_types::{Error, KeyRange, PartitionId, Row, Version, key};
 use tokio::time::Instant;
 
 use super::hints::check_not_guessing;
 use super::layout::RawTable;
+use super::source::Source;
 use super::witness_leases::{Lease, Witness};
 
 /// For how long a witness stands for the record. It outlasts two periods, so that a busy handle
@@ -51,8 +52,8 @@ impl RawTable {
         }
 
         let now = Instant::now();
-        let mut partitions = self.witnesses.0.lock();
-        let partition = partitions.entry(home.id).or_default();
+        let mut hints = self.hints.lock();
+        let partition = hints.partitions.entry(home.id).or_default();
         let is_due = partition.count_write(now);
 
         // This write is about to change its own witness.
@@ -61,7 +62,7 @@ impl RawTable {
         let known = lease.map(|lease| lease.witness.clone());
         let is_valid = lease.is_some_and(|lease| lease.record == record && now < lease.until);
         partition.served += u64::from(is_valid);
-        drop(partitions);
+        drop(hints);
 
         if is_due {
             tokio::spawn(self.clone().renew_lease(home.id, home.range.clone(), known.clone()));
@@ -98,7 +99,7 @@ impl RawTable {
 
     /// Gives up a witness whose row has changed.
     pub(super) fn forget_witness(&self, witness: &Witness) {
-        for partition in self.witnesses.0.lock().values_mut() {
+        for partition in self.hints.lock().partitions.values_mut() {
             partition.give_up_if(|own| own.key == witness.key && own.version == witness.version);
         }
     }
@@ -106,29 +107,25 @@ impl RawTable {
     /// Ends the leases of all handles. A handle that shuts out writers calls this after it has
     /// changed the record.
     pub(super) async fn revoke_witnesses(&self) -> Result<(), Error> {
-        for witness in self.listed_witnesses().await? {
-            if let Some(row) = self.unchanged(&witness).await? {
-                let rewrite = WriteBatch::new()
-                    .if_version(row.key.clone(), row.version)
-                    .put_keeping_ttl(row.key, row.value);
-                // A row that has changed meanwhile needs no rewrite.
-                match self.client.write(rewrite).await {
-                    Err(error) if error.kind() != ErrorKind::ConditionFailed => return Err(error),
-                    _ => {}
-                }
-            }
-            self.client.delete(self.listed_at(&witness)).await?;
+        // One transaction could not reach the partitions of all witnesses.
+        for witness in self.listed_witnesses(&mut self.latest()).await? {
+            self.client.transact(async |tx| self.revoke(tx, vec![witness.clone()]).await).await?;
         }
         Ok(())
     }
 
-    /// Like [`RawTable::revoke_witnesses`], for a transaction that changes the record. After an
-    /// error, its writes are unchanged.
+    /// Like [`RawTable::revoke_witnesses`], for a transaction that changes the record.
     pub(super) async fn revoke_witnesses_in(&self, tx: &mut Transaction) -> Result<(), Error> {
         check_not_guessing(tx)?;
-        let entries = tx.scan(ScanOptions::under(&self.witness_list).keys_only()).await?;
+        let witnesses = self.listed_witnesses(&mut Source::Transaction(tx)).await?;
+        self.revoke(tx, witnesses).await
+    }
+
+    /// Rewrites the rows of those witnesses that are unchanged. After an error, the transaction's
+    /// writes are as they were.
+    async fn revoke(&self, tx: &mut Transaction, witnesses: Vec<Witness>) -> Result<(), Error> {
         let mut changes = WriteBatch::new();
-        for witness in self.parse_witnesses(&entries) {
+        for witness in witnesses {
             let row = tx.get(witness.key.clone()).await?;
             if let Some(row) = row.filter(|row| row.version == witness.version) {
                 changes = changes.put_keeping_ttl(row.key, row.value);
@@ -148,7 +145,7 @@ impl RawTable {
         });
 
         let map = self.client.map();
-        let mut partitions = self.witnesses.0.lock();
+        let partitions = &mut self.hints.lock().partitions;
         partitions.entry(id).or_default().lease = lease;
         partitions.retain(|id, _| map.partitions.iter().any(|partition| partition.id == *id));
     }
@@ -179,11 +176,11 @@ impl RawTable {
     async fn choose_witness(&self, range: &KeyRange) -> Result<Option<Witness>, Error> {
         let mut chosen = None;
         let mut changes = WriteBatch::new();
-        for witness in self.listed_witnesses().await? {
+        for witness in self.listed_witnesses(&mut self.latest()).await? {
             if !range.contains(&self.internal(&witness.key)) {
                 continue;
             }
-            match self.unchanged(&witness).await? {
+            match self.client.get(&witness.key).await?.filter(|it| it.version == witness.version) {
                 Some(row) => chosen = Some(Witness::of(row)),
                 None => changes = changes.delete(self.listed_at(&witness)),
             }
@@ -215,27 +212,21 @@ impl RawTable {
         Ok(self.client.get(oldest.key).await?.map(Witness::of))
     }
 
-    async fn listed_witnesses(&self) -> Result<Vec<Witness>, Error> {
-        let entries =
-            self.client.scan(ScanOptions::under(&self.witness_list).keys_only()).fetch().await?;
-        Ok(self.parse_witnesses(&entries))
-    }
-
-    fn parse_witnesses(&self, entries: &[Row]) -> Vec<Witness> {
+    async fn listed_witnesses(&self, source: &mut Source<'_>) -> Result<Vec<Witness>, Error> {
+        let entries = source.scan(ScanOptions::under(&self.witness_list).keys_only()).await?;
         let parse = |entry: &Row| {
             let (version, pointer): (u64, Bytes) =
                 self.witness_list.decode_suffix(&entry.key).ok()?;
-            let key = [self.rows.as_ref(), &pointer[..]].concat().into();
-            Some(Witness { key, version: Version(version), is_small: false })
+            Some(Witness {
+                key: self.row_key(&pointer),
+                version: Version(version),
+                is_small: false,
+            })
         };
-        entries.iter().filter_map(parse).collect()
+        Ok(entries.iter().filter_map(parse).collect())
     }
 
     fn listed_at(&self, witness: &Witness) -> Bytes {
         self.witness_list.with((witness.version.0, self.pointer(&witness.key))).into()
-    }
-
-    async fn unchanged(&self, witness: &Witness) -> Result<Option<Row>, Error> {
-        Ok(self.client.get(witness.key.clone()).await?.filter(|row| row.version == witness.version))
     }
 }

@@ -1,12 +1,9 @@
 //! Which witness a handle relies on in each partition, and when it renews that lease.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kontiki_client::WriteBatch;
-use kontiki_types::{PartitionId, Row, Version};
-use parking_lot::Mutex;
+use kontiki_types::{Row, Version};
 use tokio::time::Instant;
 
 /// A handle gets or renews its lease in a partition when it has begun this many writes there within
@@ -30,10 +27,6 @@ impl Witness {
     pub(super) fn of(row: Row) -> Self {
         let is_small = row.value.len() <= SMALL_BYTES_MAX;
         Self { key: Bytes::copy_from_slice(&row.key), version: row.version, is_small }
-    }
-
-    pub(super) fn if_unchanged(&self) -> WriteBatch {
-        WriteBatch::new().if_version(&self.key, self.version)
     }
 }
 
@@ -72,7 +65,3 @@ impl Partition {
         }
     }
 }
-
-/// The witnesses of one handle.
-#[derive(Default)]
-pub(super) struct Witnesses(pub(super) Mutex<BTreeMap<PartitionId, Partition>>);

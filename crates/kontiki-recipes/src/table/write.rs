@@ -43,7 +43,7 @@ impl RawTable {
         } else if let Some(deleted) = tx.row_before_writes(&key).filter(|_| reads_row) {
             // A row that this transaction has deleted passes nothing on. If it comes back, as in a
             // swap, it would lose content.
-            self.check_known(deleted, REMOVE_FIRST)?;
+            self.check_known(deleted)?;
         }
 
         let change = self.change(&key, old.as_ref(), Some(new), expiry)?;
@@ -159,29 +159,22 @@ impl RawTable {
     /// Gives a row a new TTL, and returns whether it exists.
     pub(super) fn touch(&self, key: Bytes, ttl: Duration) -> Boxed<'_, bool> {
         Box::pin(async move {
-            let touched = self.write(&key, async |tx| self.touch_in(tx, &key, ttl).await);
+            let touched = self.write(&key, async |tx| {
+                if self.seal().is_empty() {
+                    self.admit_blind_write(tx, &key).await?;
+                    tx.also(WriteBatch::new().if_exists(&key).touch(&key, ttl));
+                    return Ok(true);
+                }
+
+                let Some(row) = self.read_for_write(tx, &key).await? else { return Ok(false) };
+                self.put_in(tx, Expiry::After(ttl), self.indexed(&row)?).await
+            });
             match touched.await {
                 // The row is absent, or its time is over and another row has its unique value.
                 Err(error) if error.kind() == ErrorKind::ConditionFailed => Ok(false),
                 touched => touched.map(|(exists, _)| exists),
             }
         })
-    }
-
-    async fn touch_in(
-        &self,
-        tx: &mut Transaction,
-        key: &Bytes,
-        ttl: Duration,
-    ) -> Result<bool, Error> {
-        if self.seal().is_empty() {
-            self.admit_blind_write(tx, key).await?;
-            tx.also(WriteBatch::new().if_exists(key.clone()).touch(key.clone(), ttl));
-            return Ok(true);
-        }
-
-        let Some(row) = self.read_for_write(tx, key).await? else { return Ok(false) };
-        self.put_in(tx, Expiry::After(ttl), self.indexed(&row)?).await
     }
 
     pub(super) fn delete<'a>(
@@ -212,25 +205,39 @@ impl RawTable {
         if old.value == new.value || !self.put_reads_row()? {
             return Ok(());
         }
-        let Some(recode) = self.recode else { return self.check_known(old, REMOVE_FIRST) };
+        self.keep_unknown_except(old, new, &[], |_| REMOVE_FIRST.to_owned())
+    }
 
-        let merged = unknown_fields::keep(&old.value, &new.value, recode).map_err(|path| {
-            SchemaError::newer_row(&self.describe(&old.key), &path, REMOVE_FIRST)
-        })?;
-        if let Some(merged) = merged {
+    /// Like [`RawTable::keep_unknown`], but drops the content at some paths. `remedy` advises what
+    /// to do about the content at another.
+    pub(super) fn keep_unknown_except(
+        &self,
+        old: &Row,
+        new: &mut NewRow,
+        removed: &[String],
+        remedy: fn(&str) -> String,
+    ) -> Result<(), Error> {
+        let merged = match self.recode {
+            Some(recode) => unknown_fields::keep_except(&old.value, &new.value, recode, removed),
+            None if removed.is_empty() && self.values.loses_content(&old.value) => Err(".".into()),
+            None => Ok(None),
+        };
+        let refusal =
+            |path: String| SchemaError::newer_row(&self.describe(&old.key), &path, &remedy(&path));
+        if let Some(merged) = merged.map_err(refusal)? {
             new.value = merged.into();
         }
         Ok(())
     }
 
     /// Fails if a stored row has content that the table's type does not know.
-    pub(super) fn check_known(&self, row: &Row, remedy: &str) -> Result<(), Error> {
+    fn check_known(&self, row: &Row) -> Result<(), Error> {
         let lost = match self.recode {
             Some(recode) => unknown_fields::find(&row.value, recode),
             None => self.values.loses_content(&row.value).then(|| ".".to_owned()),
         };
         let refusal =
-            |path: String| SchemaError::newer_row(&self.describe(&row.key), &path, remedy);
+            |path: String| SchemaError::newer_row(&self.describe(&row.key), &path, REMOVE_FIRST);
         lost.map(refusal).map_or(Ok(()), Err)
     }
 }

@@ -11,15 +11,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use bytes::Bytes;
-use kontiki_client::Transaction;
 use kontiki_types::Error;
 
-use super::{CONCURRENT_ROWS_MAX, Reversion, Wanted};
-use crate::table::apply::Applied;
-use crate::table::bulk::{Bulk, Job};
-use crate::table::layout::Boxed;
-use crate::table::source::{Source, is_too_large};
+use super::{Reversion, Wanted};
+use crate::table::bulk::Bulk;
 
 /// What happens to the blocked row with this number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,15 +23,13 @@ enum Move {
     Write(usize),
 }
 
-/// Writes groups of moves, after each of which no row is vacant.
-struct Moves<'a>(&'a Reversion<'a>);
-
 impl Reversion<'_> {
-    pub(super) async fn write_blocked(&self, bulk: &mut Bulk<'_>) -> Result<(), Error> {
-        let Self { table, blocked, .. } = self;
+    pub(super) async fn write_blocked(&mut self, bulk: &mut Bulk<'_>) -> Result<(), Error> {
+        let table = self.table;
+        let blocked = self.blocked.take().unwrap_or_default();
         let entries = blocked.iter().flat_map(|wanted| &wanted.row.entries);
         let claims = entries.filter(|entry| entry.index.is_unique).cloned().collect();
-        let missing = table.missing_entries(&mut Source::Latest(&table.client), claims).await?;
+        let missing = table.missing_entries(&mut table.latest(), claims).await?;
 
         // Each row needs the blocked rows that hold its values, and is a waiter of theirs.
         let numbers: BTreeMap<_, usize> = blocked.iter().map(|it| &it.row.key).zip(0..).collect();
@@ -63,55 +56,14 @@ impl Reversion<'_> {
         }
 
         let (moves, cuts) = order(&needs, &is_stuck);
+        let step = |each: &Move| match *each {
+            Move::Vacate(number) => Wanted { vacates: true, ..blocked[number].clone() },
+            Move::Write(number) => blocked[number].clone(),
+        };
         let starts = [0].into_iter().chain(cuts.iter().copied());
-        let groups: Vec<_> =
-            starts.zip(&cuts).map(|(start, end)| moves[start..*end].to_vec()).collect();
-        bulk.run(&mut Moves(self), &groups).await
-    }
-}
-
-impl Moves<'_> {
-    fn wanted(&self, (Move::Vacate(number) | Move::Write(number)): Move) -> &Wanted {
-        &self.0.blocked[number]
-    }
-}
-
-impl Job for Moves<'_> {
-    type Item = Vec<Move>;
-
-    const SKIPS_BAD_ROWS: bool = true;
-
-    fn row_key<'a>(&'a self, group: &'a Vec<Move>) -> &'a Bytes {
-        &self.wanted(group[0]).row.key
-    }
-
-    fn apply<'a>(&'a self, tx: &'a mut Transaction, groups: &'a [Vec<Move>]) -> Boxed<'a, Applied> {
-        Box::pin(async move {
-            let moves = groups.concat();
-            let keys = moves.iter().map(|each| self.wanted(*each).row.key.clone()).collect();
-            let mut batch = self.0.batch(tx, keys).await?;
-            let mut rows = 0;
-            for each in moves {
-                let Wanted { row, expiry } = self.wanted(each);
-                let new = matches!(each, Move::Write(_)).then(|| row.clone());
-                rows += u64::from(new.is_some());
-                batch.set(&row.key, new, *expiry)?;
-            }
-            Ok(Applied { rows, ..batch.apply(tx).await? })
-        })
-    }
-
-    /// Breaks up a cycle that no transaction can hold.
-    fn recover<'a>(&'a mut self, group: &'a Vec<Move>, error: Error) -> Boxed<'a, u64> {
-        Box::pin(async move {
-            if group.len() == 1 || !is_too_large(&error) {
-                return Err(error);
-            }
-            let singles: Vec<_> = group.iter().map(|each| vec![*each]).collect();
-            let mut bulk = Bulk::new(self.0.table, CONCURRENT_ROWS_MAX);
-            let ended = bulk.run(self, &singles).await;
-            bulk.finish(ended, "reverted")
-        })
+        let group = |(start, end): (usize, usize)| moves[start..end].iter().map(step).collect();
+        let groups: Vec<_> = starts.zip(cuts.iter().copied()).map(group).collect();
+        bulk.run(self, &groups).await
     }
 }
 

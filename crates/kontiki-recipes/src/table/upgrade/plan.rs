@@ -64,27 +64,14 @@ impl Plan<'_> {
     /// Like a put, an upgrade keeps all unknown content that is not to be removed, including any
     /// that was written after the rehearsal.
     fn keep_unknown(&self, old: &Row, new: &mut NewRow) -> Result<(), Error> {
-        let Some(recode) = self.table.recode else {
-            let remedy = "name the fields that may go in `.removing`";
-            return if self.removed.is_empty() {
-                self.table.check_known(old, remedy)
-            } else {
-                Ok(())
-            };
-        };
-        if unknown_fields::find_ignored(&old.value, recode, &self.removed).is_none() {
+        let ignored = |recode| unknown_fields::find_ignored(&old.value, recode, &self.removed);
+        if self.table.recode.is_some_and(|recode| ignored(recode).is_none()) {
             return Ok(());
         }
-
-        let merged = unknown_fields::keep_except(&old.value, &new.value, recode, &self.removed)
-            .map_err(|path| {
-                let remedy = format!("name it in `.removing([\"{}\"])`", field(&path));
-                SchemaError::newer_row(&self.table.describe(&old.key), &path, &remedy)
-            })?;
-        if let Some(merged) = merged {
-            new.value = merged.into();
-        }
-        Ok(())
+        self.table.keep_unknown_except(old, new, &self.removed, |path| match field(path) {
+            "" => "name the fields that may go in `.removing`".to_owned(),
+            field => format!("name it in `.removing([\"{field}\"])`"),
+        })
     }
 
     /// Fails if a row has content that the type ignores, and that the call does not name. It may be

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use futures::TryStreamExt as _;
 use kontiki_types::{Error, Row, Version};
 
 use super::STALL_MAX;
@@ -14,7 +15,8 @@ use super::stage::Stage;
 use crate::table::bulk::reworded;
 use crate::table::change::{Action, Change, Entry, Write};
 use crate::table::compare::hash;
-use crate::table::pages::Pages;
+use crate::table::layout::{RawTable, Span};
+use crate::table::oversized::measure;
 use crate::table::source::Source;
 
 /// The maximum number of errors in a result, and in the message of a failed upgrade.
@@ -52,11 +54,9 @@ impl Rehearsal {
     }
 }
 
-/// One reading of all rows.
-struct Pass<'a> {
-    plan: &'a Plan<'a>,
-    stage: &'a Stage,
-    version: u32,
+/// The outcome of one reading of all rows.
+#[derive(Default)]
+struct Pass {
     report: Rehearsal,
     /// The hash of each unique value after the upgrade.
     claims: Vec<u64>,
@@ -67,18 +67,9 @@ struct Pass<'a> {
 
 impl Plan<'_> {
     pub(super) async fn rehearse(&self, stage: &Stage) -> Result<Rehearsal, Error> {
-        let version = self.table.version_for("an upgrade")?;
-        let mut pass = Pass {
-            plan: self,
-            stage,
-            version,
-            report: Rehearsal::default(),
-            claims: Vec::new(),
-            suspects: BTreeSet::new(),
-            owners: BTreeMap::new(),
-        };
-        if !stage.is_done(self.table, version) {
-            pass.read().await?;
+        let mut pass = Pass::default();
+        if !stage.is_done(self.table, self.table.version()?) {
+            self.try_all(stage, &mut pass).await?;
         }
 
         pass.claims.sort_unstable();
@@ -86,51 +77,46 @@ impl Plan<'_> {
         pass.suspects = twins.map(|[hash, _]| *hash).collect();
         if !pass.suspects.is_empty() {
             pass.report = Rehearsal::default();
-            pass.read().await?;
+            self.try_all(stage, &mut pass).await?;
         }
         Ok(pass.report)
     }
-}
 
-impl Pass<'_> {
-    async fn read(&mut self) -> Result<(), Error> {
-        let table = self.plan.table;
-        let changed_until = self.stage.changed_until(table, self.version);
-        let mut pages = Pages::new(table, &[&table.rows], STALL_MAX);
-        while let Some((rows, at)) = pages.next().await? {
-            let mut tried: Vec<_> =
-                rows.iter().map(|row| self.try_row(row, &changed_until)).collect();
-            match self.find_blocked(&rows, &mut tried, at).await {
-                Ok(()) => tried.into_iter().for_each(|tried| self.record(tried)),
-                Err(error) => pages.repeat(error).await?,
-            }
+    async fn try_all(&self, stage: &Stage, pass: &mut Pass) -> Result<(), Error> {
+        let table = self.table;
+        let changed_until = &stage.changed_until(table, table.version()?);
+        let mut pages = table.pages(vec![Span::prefix(&table.rows)], STALL_MAX, |rows, at| {
+            let tried = rows.iter().map(|row| self.try_row(stage, row, changed_until)).collect();
+            Box::pin(self.fail_blocked(rows, tried, at))
+        });
+        while let Some(page) = pages.try_next().await? {
+            page.into_iter().for_each(|tried| pass.record(table, tried));
         }
         Ok(())
     }
 
-    fn try_row(&self, row: &Row, changed_until: &Bytes) -> Result<Change, Error> {
-        let Self { plan, stage, version, .. } = self;
+    fn try_row(&self, stage: &Stage, row: &Row, changed_until: &Bytes) -> Result<Change, Error> {
         // An upgrade that has begun must be able to end.
-        let change = plan.change(row, changed_until, !stage.has_shut_out(*version))?;
+        let change = self.change(row, changed_until, !stage.has_shut_out(self.table.version()?))?;
 
         // One write holds these entries, so they must fit even if the row is an old and large one.
         let is_finished =
             |it: &Entry| stage.schema.iter().any(|schema| schema.is_finished(&it.index));
         let written =
             change.edits.iter().filter(|(action, it)| *action != Action::Keep || !is_finished(it));
-        plan.table.check_fit(&row.key, written)?;
+        self.table.check_size(&row.key, measure(written), (0, 0))?;
         Ok(change)
     }
 
     /// Fails the rows whose new unique value will still belong to a later row when their turn
     /// comes, even if that row would then give it up.
-    async fn find_blocked(
+    async fn fail_blocked(
         &self,
-        rows: &[Row],
-        tried: &mut [Result<Change, Error>],
+        rows: Vec<Row>,
+        mut tried: Vec<Result<Change, Error>>,
         at: Version,
-    ) -> Result<(), Error> {
-        let table = self.plan.table;
+    ) -> Result<Vec<Result<Change, Error>>, Error> {
+        let table = self.table;
         let edits = tried.iter().flatten().flat_map(|change| &change.edits);
         let added = edits.filter(|(action, entry)| entry.index.is_unique && *action == Action::Add);
         let added = added.map(|(_, entry)| entry.clone()).collect();
@@ -141,12 +127,14 @@ impl Pass<'_> {
             let position = rows.partition_point(|row| row.key < entry.row_key);
             tried[position] = Err(table.duplicate(&entry, &owner));
         }
-        Ok(())
+        Ok(tried)
     }
+}
 
-    fn record(&mut self, tried: Result<Change, Error>) {
+impl Pass {
+    fn record(&mut self, table: &RawTable, tried: Result<Change, Error>) {
         self.report.rows += 1;
-        match tried.and_then(|change| self.claim(&change).map(|()| change.write)) {
+        match tried.and_then(|change| self.claim(table, &change).map(|()| change.write)) {
             Ok(write) => self.report.rewritten += u64::from(write != Write::Nothing),
             Err(error) => {
                 self.report.bad_rows += 1;
@@ -158,7 +146,7 @@ impl Pass<'_> {
     }
 
     /// Notes the unique values that a row will have.
-    fn claim(&mut self, change: &Change) -> Result<(), Error> {
+    fn claim(&mut self, table: &RawTable, change: &Change) -> Result<(), Error> {
         let kept = change.edits.iter().filter(|(action, _)| *action != Action::Remove);
         for (_, entry) in kept.filter(|(_, entry)| entry.index.is_unique) {
             let claim = hash(&entry.key, &[]);
@@ -167,7 +155,7 @@ impl Pass<'_> {
             } else if self.suspects.contains(&claim) {
                 let owner = self.owners.entry(entry.key.clone()).or_insert(change.key.to_vec());
                 if owner[..] != change.key[..] {
-                    return Err(self.plan.table.duplicate(entry, owner));
+                    return Err(table.duplicate(entry, owner));
                 }
             }
         }

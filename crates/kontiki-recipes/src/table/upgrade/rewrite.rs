@@ -1,76 +1,92 @@
 //! Passes all rows through an upgrade's function, and writes the entries of its unfinished indexes.
 
 use bytes::Bytes;
-use futures::TryStreamExt as _;
-use kontiki_client::{ScanOptions, Transaction};
-use kontiki_types::{Error, ErrorKind, Version, key, limits};
+use kontiki_client::Transaction;
+use kontiki_types::{Error, ErrorKind, Version, key};
 
-use super::Upgrade;
 use super::stage::Position;
+use super::{STALL_MAX, Upgrade};
 use crate::table::apply::Applied;
 use crate::table::batch::Batch;
-use crate::table::bulk::{Bulk, Job};
-use crate::table::change::Write;
+use crate::table::bulk::{Bulk, Job, YIELD_ROWS};
+use crate::table::change::{Change, Write};
 use crate::table::expiry::Expiry;
-use crate::table::layout::Boxed;
+use crate::table::layout::{Boxed, Span};
 use crate::table::schema::Schema;
 
+/// A row as a snapshot has it.
+pub(super) struct Prepared {
+    key: Bytes,
+    /// The position after it.
+    next: Bytes,
+    version: Version,
+    /// The writes for that version, unless it is a bad row.
+    change: Option<Change>,
+}
+
 impl Upgrade<'_> {
-    /// Rewrites the rows from `start` on. The scan of their keys is part of no transaction, because
-    /// only writers of the new version can still insert rows.
+    /// Rewrites the rows from a position on. A snapshot has all that need it, because only writers
+    /// of the new version can still insert rows.
     pub(super) async fn rewrite(
         &mut self,
         bulk: &mut Bulk<'_>,
-        mut start: Bytes,
+        Position { next, changed_until }: Position,
     ) -> Result<(), Error> {
         let table = self.table;
-        let last = table.rows.range().1;
         // Kontiki 0.1.14 moves the position to the indexes after the last row.
-        while start.starts_with(table.rows.as_ref()) && start < last {
-            // A scan over several partitions would cost a log entry in each of them.
-            let mut end = last.clone();
-            if let Some(partition) = table.client.map().lookup(&table.internal(&start))
-                && !partition.range.contains(&table.internal(&end))
-            {
-                end = partition.range.end.slice(key::NAMESPACE_PREFIX_BYTES..);
-            }
-
-            let options =
-                ScanOptions::range(&start, &end).keys_only().limit(limits::SCAN_ROWS_MAX.into());
-            let options = options.page(limits::SCAN_ROWS_MAX, limits::SCAN_PAGE_BYTES_MAX);
-            let page = table.client.scan_pages(options).try_next().await?;
-            let (rows, resume) = page.map(|page| (page.rows, page.resume)).unwrap_or_default();
-            start = resume.unwrap_or(end);
-
-            let keys = rows.iter().map(|row| row.key.clone());
-            let items: Vec<_> = keys.clone().zip(keys.skip(1).chain([start.clone()])).collect();
-            bulk.run(self, &items).await?;
+        if !next.starts_with(table.rows.as_ref()) {
+            return Ok(());
         }
-        Ok(())
+
+        let (plan, changed_until) = (&self.plan.clone(), &changed_until);
+        let unread = vec![Span { start: next, ..Span::prefix(&table.rows) }];
+        let pages = table.pages(unread, STALL_MAX, |rows, _| {
+            Box::pin(async move {
+                let mut page = Vec::with_capacity(rows.len());
+                for (at, row) in rows.iter().enumerate() {
+                    let change = plan.change(row, changed_until, false).ok();
+                    let next = rows.get(at + 1).map(|next| next.key.clone());
+                    let next = next.unwrap_or_else(|| key::successor(&row.key));
+                    page.push(Prepared {
+                        key: row.key.clone(),
+                        next,
+                        version: row.version,
+                        change,
+                    });
+                    if page.len().is_multiple_of(YIELD_ROWS) {
+                        tokio::task::yield_now().await;
+                    }
+                }
+                Ok(page)
+            })
+        });
+        bulk.run_pages(self, pages).await
     }
 }
 
 impl Job for Upgrade<'_> {
-    /// The key of a row, and the position after it.
-    type Item = (Bytes, Bytes);
+    type Item = Prepared;
 
     const SKIPS_BAD_ROWS: bool = false;
     const RUNS_MAX: u32 = 3;
 
-    fn row_key<'a>(&'a self, (key, _): &'a Self::Item) -> &'a Bytes {
-        key
+    fn row_key(item: &Prepared) -> &Bytes {
+        &item.key
     }
 
-    fn apply<'a>(&'a self, tx: &'a mut Transaction, items: &'a [Self::Item]) -> Boxed<'a, Applied> {
+    fn apply<'a>(&'a self, tx: &'a mut Transaction, items: &'a [Prepared]) -> Boxed<'a, Applied> {
         Box::pin(async move {
             let Position { changed_until, .. } = self.step(tx, |it| it.contended = None).await?;
-            let keys: Vec<_> = items.iter().map(|(key, _)| key.clone()).collect();
+            let keys: Vec<_> = items.iter().map(|item| item.key.clone()).collect();
             let mut batch = Batch::read(self.table, tx, keys.clone(), true).await?;
             let expiries = batch.expiries(&keys).await?;
 
-            for key in &keys {
+            for Prepared { key, version, change, .. } in items {
                 let Some(row) = batch.row(key) else { continue };
-                let mut change = self.plan.change(row, &changed_until, false)?;
+                let mut change = match change {
+                    Some(change) if row.version == *version => change.clone(),
+                    _ => self.plan.change(row, &changed_until, false)?,
+                };
                 match (expiries.get(key), &mut change.write) {
                     // Entries that were written during the rollout have no TTL yet.
                     (Some(Expiry::After(left)), _) => change.expiry = Expiry::After(*left),
@@ -81,7 +97,7 @@ impl Job for Upgrade<'_> {
                 batch.push(change)?;
             }
 
-            let next = items[items.len() - 1].1.clone();
+            let next = items[items.len() - 1].next.clone();
             let position = Position { changed_until: changed_until.max(next.clone()), next };
             tx.put(&self.table.position_key, position.encode());
             batch.apply(tx).await
@@ -94,10 +110,11 @@ impl Job for Upgrade<'_> {
 
     /// Asks the writers of a row to pause if they keep it from committing. The next attempt begins
     /// at that row.
-    fn recover<'a>(&'a mut self, (key, _): &'a Self::Item, error: Error) -> Boxed<'a, u64> {
+    fn recover<'a>(&'a mut self, item: &'a Prepared, error: Error) -> Boxed<'a, u64> {
         Box::pin(async move {
             if error.kind() == ErrorKind::Conflict {
-                let pause = |schema: &mut Schema| schema.contended = Some(crc32fast::hash(key));
+                let pause =
+                    |schema: &mut Schema| schema.contended = Some(crc32fast::hash(&item.key));
                 self.table.client.transact(async |tx| self.step(tx, pause).await).await?;
             }
             Err(error)

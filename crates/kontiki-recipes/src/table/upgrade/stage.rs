@@ -6,14 +6,14 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
-use futures::TryStreamExt as _;
-use kontiki_client::{Key, Transaction};
+use kontiki_client::Key;
 use kontiki_types::{Error, ErrorKind, Reject, Row, Version};
 
 use super::plan::Plan;
 use crate::schema_error::SchemaError;
 use crate::table::layout::{RawTable, Span};
 use crate::table::schema::Schema;
+use crate::table::source::Source;
 use crate::table::witness::is_position;
 
 /// The content of `NAME/.upgrade`. It is not part of the schema record, because each change of that
@@ -50,28 +50,27 @@ impl Position {
 pub(in crate::table) struct Stage {
     pub(in crate::table) schema: Option<Schema>,
     pub(in crate::table) position: Option<Position>,
+    /// The row version of the position.
+    pub(super) moved: Version,
 }
 
 impl Stage {
-    pub(in crate::table) async fn read(table: &RawTable) -> Result<Self, Error> {
-        Self::of(table, &table.client.get_many([&table.schema_key, &table.position_key]).await?)
-    }
-
-    /// Also returns the row version of the position.
-    pub(super) async fn read_in(
+    pub(in crate::table) async fn read(
         table: &RawTable,
-        tx: &mut Transaction,
-    ) -> Result<(Self, Version), Error> {
-        let rows = tx.batch_get([&table.schema_key, &table.position_key]).await?;
-        Ok((Self::of(table, &rows)?, rows[1].as_ref().map_or(Version::ZERO, |row| row.version)))
+        mut source: Source<'_>,
+    ) -> Result<Self, Error> {
+        let keys = vec![table.schema_key.clone(), table.position_key.clone()];
+        Self::of(table, &source.get(keys).await?)
     }
 
     /// Parses the record and the position, in this order.
     pub(in crate::table) fn of(table: &RawTable, rows: &[Option<Row>]) -> Result<Self, Error> {
-        let [Some(record), position] = rows else { return Ok(Self::default()) };
+        let moved = rows[1].as_ref().map_or(Version::ZERO, |row| row.version);
+        let [Some(record), position] = rows else { return Ok(Self { moved, ..Self::default() }) };
         let schema = Some(table.parse_schema(record)?);
         let position = position.as_ref().filter(|row| is_position(row));
-        Ok(Self { schema, position: position.map(|row| Position::decode(table, row)).transpose()? })
+        let position = position.map(|row| Position::decode(table, row)).transpose()?;
+        Ok(Self { schema, position, moved })
     }
 
     /// Returns the oldest version whose rows the table may hold. It is 0 for a plain table.
@@ -119,13 +118,8 @@ impl Plan<'_> {
     pub(super) async fn stage(&self) -> Result<Stage, Error> {
         let table = self.table;
         let version = table.version_for("an upgrade")?;
-        let stage = Stage::read(table).await?;
-        if let Some(refusal) = self.refusal(&stage, version) {
-            let first_row = Span::prefix(&table.rows).options().keys_only().limit(1);
-            if table.client.scan(first_row).try_next().await?.is_some() {
-                return Err(refusal);
-            }
-        }
+        let stage = Stage::read(table, table.latest()).await?;
+        self.check_step(&stage, version, table.latest()).await?;
 
         if let Some(schema) = &stage.schema
             && schema.version == version
@@ -150,14 +144,21 @@ impl Plan<'_> {
         Ok(stage)
     }
 
-    /// Returns why the upgrade must not begin, unless the table is empty.
-    pub(super) fn refusal(&self, stage: &Stage, version: u32) -> Option<Error> {
+    /// Fails if the upgrade would skip a version, unless the table is empty.
+    pub(super) async fn check_step(
+        &self,
+        stage: &Stage,
+        version: u32,
+        mut source: Source<'_>,
+    ) -> Result<(), Error> {
         let stored = stage.oldest_version(self.table);
         // A plain table has counted no versions, so a program may regard it as its first.
         let is_plain = stage.schema.as_ref().is_none_or(|schema| schema.version == 0);
         let passes_for = if is_plain && self.removed.is_empty() { 1 } else { stored };
-        if stage.has_shut_out(version) || passes_for >= self.from.unwrap_or(version - 1) {
-            return None;
+        let is_next = passes_for >= self.from.unwrap_or(version - 1);
+        let rows = Span::prefix(&self.table.rows).options();
+        if is_next || stage.has_shut_out(version) || source.is_vacant(rows).await? {
+            return Ok(());
         }
 
         let why = format!(
@@ -167,6 +168,6 @@ impl Plan<'_> {
             self.table.name,
             stored + 1
         );
-        Some(Error::with_source(ErrorKind::Invalid, why, SchemaError::SkippedVersion))
+        Err(Error::with_source(ErrorKind::Invalid, why, SchemaError::SkippedVersion))
     }
 }
