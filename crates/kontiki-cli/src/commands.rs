@@ -47,6 +47,7 @@ use std::time::Duration;
 
 use clap::CommandFactory as _;
 use kontiki::ErrorKind;
+use kontiki::error::{CallError, Retry};
 use kontiki::namespace::DEFAULT_NAME;
 use kontiki_client::{Client, ClientOptions};
 
@@ -170,8 +171,10 @@ async fn connect(
     let options = ClientOptions { timeout, ..credentials.into_options() };
     let connected = Client::connect_with(endpoints.iter().cloned(), options).await;
     connected.map_err(|error| {
+        let is_being_created =
+            matches!(error.downcast_ref(), Some(CallError::Retry(Retry::BeingCreated)));
         let message = match error.kind() {
-            ErrorKind::Unavailable if error.message().contains("it is being created") => format!(
+            ErrorKind::Unavailable if is_being_created => format!(
                 "a node answers at {}, but its cluster is still being created: start the other \
                  nodes of its --members; its /readyz says what it waits for",
                 endpoints.join(" or ")

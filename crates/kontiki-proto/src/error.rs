@@ -194,7 +194,7 @@ fn code_and_reason(error: &CallError) -> (Code, &'static str) {
         CallError::Retry(retry) => match retry {
             Retry::NotLeader { .. } => (Code::Unavailable, "NOT_LEADER"),
             Retry::UnknownPartition { .. } => (Code::Unavailable, "UNKNOWN_PARTITION"),
-            Retry::Unavailable { .. } => (Code::Unavailable, "UNAVAILABLE"),
+            Retry::Unavailable { .. } | Retry::BeingCreated => (Code::Unavailable, "UNAVAILABLE"),
             Retry::Overloaded { .. } => (Code::ResourceExhausted, "OVERLOADED"),
         },
         CallError::Ambiguous(_) => (Code::Unknown, "AMBIGUOUS"),

@@ -119,11 +119,16 @@ pub(crate) fn find_ignored(stored: &[u8], recode: Recode, paths: &[String]) -> O
 /// written that `again`. That happens if an untagged enum reads back as another variant.
 pub(crate) fn find_unread(written: &[u8], again: &[u8], recode: Recode) -> Option<String> {
     // A hash map changes only its order, which is not worth a closer look for every put.
-    let sum = |json: &[u8]| json.iter().map(|byte| u64::from(*byte).pow(2)).sum::<u64>();
-    if written == again || (written.len(), sum(written)) == (again.len(), sum(again)) {
+    if written == again || may_be_reordered(written, again) {
         return None;
     }
     find_ignored(written, recode, &[])
+}
+
+/// Returns whether two texts seem to have the same bytes, in any order. It parses neither.
+fn may_be_reordered(one: &[u8], other: &[u8]) -> bool {
+    let sum = |json: &[u8]| json.iter().map(|byte| u64::from(*byte).pow(2)).sum::<u64>();
+    one.len() == other.len() && sum(one) == sum(other)
 }
 
 /// What a hash table may have reordered.
@@ -136,7 +141,7 @@ pub(crate) enum Order {
 /// Returns whether two encoded values are equal. JSON texts may differ in some order, if the type
 /// does not keep its order either.
 pub(crate) fn is_same(stored: &[u8], new: &[u8], recode: Option<Recode>, order: Order) -> bool {
-    let Some(recode) = recode.filter(|_| stored != new && stored.len() == new.len()) else {
+    let Some(recode) = recode.filter(|_| stored != new && may_be_reordered(stored, new)) else {
         return stored == new;
     };
     let canonical = match order {

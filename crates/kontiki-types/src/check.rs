@@ -7,6 +7,7 @@
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use thiserror::Error;
 
 use crate::id::{PartitionId, ReplicaId};
 use crate::partition::{Descriptor, Epoch, Replica, Role};
@@ -14,9 +15,11 @@ use crate::partition::{Descriptor, Epoch, Replica, Role};
 /// The value of [`CheckState::done_ppm`] for a complete round.
 pub const ROUND_PPM: u32 = 1_000_000;
 
-/// The error text with which a diverged replica answers a check. The fault in its status contains
-/// the same words. Nodes of all releases recognise divergence by them, so they must not change.
+/// How a diverged replica answers a check. The fault in its status contains the same words. Nodes
+/// of 0.1.14 recognise divergence by them, so they must not change.
 pub const DIVERGED: &str = "it has diverged from the majority";
+/// How the encoding of [`Unreadable::MalformedRecord`] begins.
+const MALFORMED_RECORD: &str = "a record is wrong; ";
 
 /// The log entries of a check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -139,7 +142,6 @@ impl CheckedSpan {
 
 /// A request for the checksum of one page of the engine snapshot that a replica keeps for a check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct PageRequest {
     /// The partition.
     pub partition: PartitionId,
@@ -164,29 +166,6 @@ pub struct PageRequest {
     pub releases: bool,
 }
 
-impl PageRequest {
-    /// Creates a request that does not save the page's records in a file.
-    pub fn new(
-        partition: PartitionId,
-        replica: ReplicaId,
-        begun: u64,
-        (from, to): (Bytes, Bytes),
-        bytes_max: u32,
-    ) -> Self {
-        Self {
-            partition,
-            replica,
-            begun,
-            from,
-            to,
-            bytes_max,
-            saves: false,
-            stops: false,
-            releases: false,
-        }
-    }
-}
-
 /// The checksum of a page. It is equal on all healthy replicas that end the page at the same
 /// position.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -202,13 +181,58 @@ pub struct Digest {
     pub bytes: u64,
 }
 
-/// The digest of a page, or a description of the damage that keeps the replica from reading it.
-pub type PageReply = Result<Digest, String>;
+/// The digest of a page, or what keeps the replica from reading it.
+pub type PageReply = Result<Digest, Unreadable>;
+
+/// Why a replica has no digest. It is encoded as its text, which nodes of every release read and
+/// send. A diverged replica that was taken for a damaged one would be replaced, and lose its data.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Error)]
+#[serde(from = "String", into = "String")]
+pub enum Unreadable {
+    /// Its history differs from that of the majority.
+    #[error("{DIVERGED}")]
+    Diverged,
+    /// Its files are intact, but contain a malformed record. The text says where to learn more.
+    #[error("{MALFORMED_RECORD}{0}")]
+    MalformedRecord(String),
+    /// Its files are damaged, as the text describes.
+    #[error("{0}")]
+    Damaged(String),
+}
+
+impl From<String> for Unreadable {
+    fn from(encoded: String) -> Self {
+        match encoded.strip_prefix(MALFORMED_RECORD) {
+            Some(hint) => Self::MalformedRecord(hint.to_owned()),
+            None if encoded == DIVERGED => Self::Diverged,
+            None => Self::Damaged(encoded),
+        }
+    }
+}
+
+impl From<Unreadable> for String {
+    fn from(cause: Unreadable) -> Self {
+        cause.to_string()
+    }
+}
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::{Command, NodeId, encoding};
+
+    #[test]
+    fn the_causes_of_an_unreadable_page_have_their_released_encodings() {
+        for (cause, text) in [
+            (Unreadable::Diverged, "it has diverged from the majority"),
+            (Unreadable::MalformedRecord("see n1".into()), "a record is wrong; see n1"),
+            (Unreadable::Damaged("7.sst is corrupt".into()), "7.sst is corrupt"),
+        ] {
+            let released = encoding::encode(&Err::<Digest, _>(text));
+            assert_eq!(encoding::encode(&PageReply::Err(cause.clone())), released);
+            assert_eq!(encoding::decode::<PageReply>(&released), Ok(Err(cause)));
+        }
+    }
 
     #[test]
     fn golden_commands() {

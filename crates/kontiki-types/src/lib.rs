@@ -60,7 +60,9 @@ mod write_reply;
 
 /// The passwords and roles that etcd's `Auth` service manages.
 pub mod logins {
-    pub use crate::access::logins::{Account, LoginChange, Logins, Password, Permission};
+    pub use crate::access::logins::{
+        Account, LoginChange, LoginRefusal, Logins, Password, Permission,
+    };
 }
 
 pub use bytes::Bytes;

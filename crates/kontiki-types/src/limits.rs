@@ -1,10 +1,12 @@
 //! All limits, each with its reason.
 
+mod exceeded;
 mod prefix;
 mod validation;
 
+pub use self::exceeded::Limit;
 pub use self::prefix::at_most_under;
-pub use self::validation::{DELETED_KEYS, grows_with_transaction};
+pub(crate) use self::validation::check_name;
 pub use self::validation::{
     batch_get_bytes, check_batch_get_answer, check_key, check_range, check_read, check_read_ranges,
     check_split_key, check_txn, check_user_key, check_value, check_watched, check_write,

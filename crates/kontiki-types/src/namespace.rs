@@ -33,15 +33,7 @@ const RESERVED: u64 = u64::MAX;
 
 /// Checks that `name` is a valid namespace name.
 pub fn check_name(name: &str) -> Result<(), Reject> {
-    let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-');
-    if (1..=NAMESPACE_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed) {
-        return Ok(());
-    }
-    let name = key::display(name.as_bytes());
-    Err(Reject::invalid(format!(
-        "`{name}` is not a valid namespace name; give 1 to {NAMESPACE_NAME_BYTES_MAX} characters \
-         of a-z 0-9 . _ -"
-    )))
+    crate::limits::check_name("namespace", name, NAMESPACE_NAME_BYTES_MAX)
 }
 
 /// The limits on a namespace's use of the cluster.

@@ -158,8 +158,12 @@ impl CallReport {
     /// Describes the stages in one line. Stages that took less than 1% of the call's duration are
     /// left out.
     pub fn summary(&self) -> String {
-        let notable = self.stages.iter().filter(|time| time.took >= self.took / 100);
-        notable.map(StageTime::to_string).collect::<Vec<_>>().join(", ")
+        self.notable_stages().map(StageTime::to_string).collect::<Vec<_>>().join(", ")
+    }
+
+    /// Returns the stages that took at least 1% of the call's time.
+    pub fn notable_stages(&self) -> impl Iterator<Item = &StageTime> {
+        self.stages.iter().filter(|time| time.took >= self.took / 100)
     }
 }
 

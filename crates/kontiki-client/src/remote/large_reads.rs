@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use kontiki_proto::v1::stream_answer::Response as Answered;
 use kontiki_proto::v1::stream_call::Request as Question;
+use kontiki_types::limits::Limit;
 use kontiki_types::{CallError, PartitionId, Reject};
 use tokio::time::Instant;
 
@@ -45,10 +46,7 @@ impl LargeReads {
 
 /// Returns whether a node has refused to put a response on the stream because of its size.
 pub(super) fn is_too_large_for_stream(error: &CallError) -> bool {
-    matches!(
-        error,
-        CallError::Reject(Reject::TooLarge { what, .. }) if what == "bytes of the answer"
-    )
+    matches!(error, CallError::Reject(reject) if reject.exceeded() == Some(Limit::StreamAnswer))
 }
 
 impl Remote {

@@ -282,7 +282,9 @@ impl Call {
         };
         match self.history.last_error.as_deref() {
             _ if self.history.may_be_applied => CallError::ambiguous(reason),
-            Some(overloaded @ CallError::Retry(Retry::Overloaded { .. })) => overloaded.clone(),
+            Some(cause @ CallError::Retry(Retry::Overloaded { .. } | Retry::BeingCreated)) => {
+                cause.clone()
+            }
             _ => CallError::unavailable(reason),
         }
     }
@@ -338,6 +340,13 @@ impl Call {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_timeout_keeps_the_cause_that_the_cluster_is_being_created() {
+        let mut call = Call::new(Duration::from_secs(1));
+        call.note_error(Retry::BeingCreated.into());
+        assert!(matches!(call.expired(), CallError::Retry(Retry::BeingCreated)));
+    }
 
     #[test]
     fn a_timeout_at_the_deadline_does_not_hide_an_earlier_fault() {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{Either, select};
-use kontiki_types::{CallError, Denial, PartitionId, PartitionMap, Reject, Replica};
+use kontiki_types::{CallError, Denial, PartitionId, PartitionMap, Reject, Replica, Retry};
 use tokio::time::timeout;
 
 use super::gateway::SLOW_AFTER;
@@ -66,9 +66,7 @@ impl Router {
             match fetched {
                 Ok(map) if map.partitions.is_empty() => {
                     is_being_created = true;
-                    last = CallError::unavailable(
-                        "the cluster has no partitions yet: it is being created",
-                    );
+                    last = Retry::BeingCreated.into();
                 }
                 Ok(map) => {
                     self.install_received(map);

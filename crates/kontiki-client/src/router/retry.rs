@@ -44,7 +44,7 @@ pub(super) fn decide(error: &CallError) -> Action {
         CallError::Reject(_) | CallError::Denied(_) => Action::GiveUp,
         CallError::Retry(Retry::UnknownPartition { .. }) => Action::Relocate,
         CallError::Retry(Retry::NotLeader { leader, .. }) => Action::Follow(*leader),
-        CallError::Retry(Retry::Unavailable { .. })
+        CallError::Retry(Retry::Unavailable { .. } | Retry::BeingCreated)
         | CallError::Ambiguous(_)
         | CallError::Fault(_) => Action::Elsewhere,
         CallError::Retry(Retry::Overloaded { retry_after_ms, .. }) => {

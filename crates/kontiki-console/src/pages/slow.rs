@@ -51,7 +51,7 @@ pub(super) async fn page(client: &Client) -> Result<Html, Error> {
                     } @else { "–" }
                 }
                 td { (bar(call)) }
-                td.wide { @for time in notable(call) { (described(time)) } }
+                td.wide { @for time in call.notable_stages() { (described(time)) } }
             }
         }
     });
@@ -68,14 +68,9 @@ pub(super) async fn page(client: &Client) -> Result<Html, Error> {
     })
 }
 
-/// Returns the stages that took at least a hundredth of the call, the longest first.
-fn notable(call: &CallReport) -> impl Iterator<Item = &StageTime> {
-    call.stages.iter().filter(|time| time.took >= call.took / 100)
-}
-
 fn bar(call: &CallReport) -> Html {
-    let total = notable(call).map(|time| time.took.as_secs_f64()).sum::<f64>();
-    let parts = notable(call).scan(0.0, |end, time| {
+    let total = call.notable_stages().map(|time| time.took.as_secs_f64()).sum::<f64>();
+    let parts = call.notable_stages().scan(0.0, |end, time| {
         let start = *end;
         let width = time.took.as_secs_f64() / total * WIDTH;
         *end += width;

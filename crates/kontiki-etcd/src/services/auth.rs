@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use kontiki_types::access::Need;
-use kontiki_types::logins::{LoginChange, Password, Permission};
+use kontiki_types::logins::{LoginChange, LoginRefusal, Password, Permission};
 use kontiki_types::pinned::Query;
 use kontiki_types::{CallError, NodeId, Reject, Retry};
 use tokio::sync::oneshot;
@@ -41,22 +41,23 @@ fn check_admin(call: &Call) -> Result<(), Status> {
     call.caller.judge("etcdserverpb.Auth", Need::Admin).map_err(failed)
 }
 
-fn not_found(what: &str) -> Status {
-    etcd(Code::FailedPrecondition, &format!("{what} name not found"))
+fn refused(refusal: LoginRefusal) -> Status {
+    match refusal {
+        LoginRefusal::NotAllowed | LoginRefusal::EmptyUserName | LoginRefusal::EmptyRoleName => {
+            Status::invalid_argument(refusal.message())
+        }
+        _ => Status::failed_precondition(refusal.message()),
+    }
 }
 
-/// Converts the error of a change. If etcd has a message for a rejection, the rejection already
-/// carries that message.
+/// Converts the error of a change.
 fn rejected(error: CallError) -> Status {
     match error {
+        CallError::Reject(reject) if let Some(refusal) = LoginRefusal::of(&reject) => {
+            refused(refusal)
+        }
         CallError::Reject(Reject::Invalid { reason }) => {
-            match reason.strip_prefix("etcdserver: ") {
-                Some(text) if text.ends_with("name is empty") || text.starts_with("invalid") => {
-                    invalid(text)
-                }
-                Some(text) => etcd(Code::FailedPrecondition, text),
-                None => Status::failed_precondition(format!("kontiki: {reason}")),
-            }
+            Status::failed_precondition(format!("kontiki: {reason}"))
         }
         CallError::Retry(Retry::Unavailable { reason }) => {
             Status::unavailable(format!("kontiki: {reason}"))
@@ -229,7 +230,7 @@ pub(super) async fn user_get(
     let roles = match policy.logins().accounts.get(&request.name) {
         Some(account) => account.roles.iter().cloned().collect(),
         None if policy.rules().users.contains_key(&request.name) => Vec::new(),
-        None => return Err(not_found("user")),
+        None => return Err(refused(LoginRefusal::NoUser)),
     };
     Ok(pb::AuthUserGetResponse { header: header(call).await?, roles })
 }
@@ -303,7 +304,7 @@ pub(super) async fn role_get(
         .logins()
         .roles
         .get(&request.role)
-        .ok_or_else(|| not_found("role"))?
+        .ok_or_else(|| refused(LoginRefusal::NoRole))?
         .iter()
         .map(to_wire)
         .collect();

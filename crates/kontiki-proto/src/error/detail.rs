@@ -113,6 +113,9 @@ fn encode_retry(retry: &Retry) -> Detail {
         Retry::Unavailable { reason } => {
             Detail::Unavailable(v1::Unavailable { reason: reason.clone() })
         }
+        Retry::BeingCreated => {
+            Detail::Unavailable(v1::Unavailable { reason: Retry::BEING_CREATED.to_owned() })
+        }
         Retry::Overloaded { what, limit, retry_after_ms } => Detail::Overloaded(v1::Overloaded {
             what: what.clone(),
             limit: *limit,

@@ -315,3 +315,31 @@ fn in_a_stream_a_call_fails_with_the_same_status() {
 fn over_the_wire_of_a_stream(failure: v1::Failure) -> v1::Failure {
     v1::Failure::decode(failure.encode_to_vec().as_slice()).expect("its own bytes")
 }
+
+#[test]
+fn a_cluster_that_is_being_created_is_unavailable_to_others() {
+    let sent = CallError::from(Retry::BeingCreated);
+    let received = from_status(&to_status(&sent), true);
+    assert!(matches!(received, CallError::Retry(Retry::Unavailable { .. })), "{received:?}");
+    assert_eq!(received.to_string(), sent.to_string());
+}
+
+#[test]
+fn typed_causes_cross_the_wire() {
+    use kontiki_types::limits::{Limit, at_most};
+    use kontiki_types::logins::LoginRefusal;
+
+    let carried = |reject: Reject| {
+        let failure = to_failure(&to_status(&reject.into()));
+        match from_status(&from_failure(failure), true) {
+            CallError::Reject(reject) => reject,
+            other => panic!("{other:?}"),
+        }
+    };
+    for limit in [Limit::ConditionBytes, Limit::DeletedKeys, Limit::StreamAnswer] {
+        assert_eq!(carried(at_most(limit.name(), 2, 1).unwrap_err()).exceeded(), Some(limit));
+    }
+    for refusal in [LoginRefusal::NotAllowed, LoginRefusal::NoRole] {
+        assert_eq!(LoginRefusal::of(&carried(refusal.into())), Some(refusal));
+    }
+}

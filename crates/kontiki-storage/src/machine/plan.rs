@@ -117,7 +117,7 @@ impl ApplyContext<'_, '_> {
 
     fn plan_delete_range(&self, range: &KeyRange, plan: &mut Plan) -> Result<OpResult, Stop> {
         let mut keys = self.live_keys(range, DELETE_RANGE_KEYS_MAX + 1)?;
-        limits::at_most(limits::DELETED_KEYS, keys.len(), DELETE_RANGE_KEYS_MAX)?;
+        limits::at_most(limits::Limit::DeletedKeys.name(), keys.len(), DELETE_RANGE_KEYS_MAX)?;
         keys.retain(|key| !plan.rows.contains_key(key));
         keys.extend(
             plan.rows

@@ -4,8 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::limits::USER_NAME_BYTES_MAX;
-use crate::{Reject, StoreId, encoding, key};
+use crate::limits::{USER_NAME_BYTES_MAX, check_name};
+use crate::{Reject, StoreId, encoding};
 
 /// The user that has all rights, and always exists.
 pub const ROOT: &str = "root";
@@ -18,15 +18,7 @@ const ON_BEHALF_BYTES_MAX: usize = 2048;
 
 /// Checks that `name` is a valid user name.
 pub fn check_user_name(name: &str) -> Result<(), Reject> {
-    let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-');
-    if (1..=USER_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed) {
-        return Ok(());
-    }
-    let name = key::display(name.as_bytes());
-    Err(Reject::invalid(format!(
-        "`{name}` is not a valid user name; give 1 to {USER_NAME_BYTES_MAX} characters of a-z 0-9 \
-         . _ -"
-    )))
+    check_name("user", name, USER_NAME_BYTES_MAX)
 }
 
 /// The SHA-256 of a public key (its `SubjectPublicKeyInfo` in DER). Prints as its first 16

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::limits::GRANT_PREFIX_BYTES_MAX;
 use crate::namespace::Namespaces;
+use crate::txn::Spans;
 use crate::{KeyRange, NamespaceId, Reject, key};
 
 /// What a grant allows.
@@ -165,16 +166,8 @@ impl Ranges {
     pub(super) fn of(grants: &[Grant], right: Right, of_roles: Vec<KeyRange>) -> Self {
         let giving =
             grants.iter().filter(|grant| grant.right == right || grant.right == Right::Admin);
-        let mut ranges: Vec<KeyRange> = giving.map(Grant::range).chain(of_roles).collect();
-        ranges.sort_by(|a, b| a.start.cmp(&b.start));
-        ranges.dedup_by(|next, last| {
-            let touches = last.end.is_empty() || next.start <= last.end;
-            if touches && !last.end.is_empty() && (next.end.is_empty() || next.end > last.end) {
-                last.end = next.end.clone();
-            }
-            touches
-        });
-        Self(ranges)
+        let merged: Spans = giving.map(Grant::range).chain(of_roles).collect();
+        Self(merged.ranges().to_vec())
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -11,6 +11,7 @@
 //! for a user of the cluster, the account has no such user, and can be used only on the etcd port.
 
 mod change;
+mod refusal;
 #[cfg(test)]
 mod tests;
 
@@ -21,6 +22,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub use self::change::LoginChange;
+pub use self::refusal::LoginRefusal;
 use crate::access::ROOT;
 use crate::encoding::{self, DecodeError};
 use crate::{KeyRange, NamespaceId, key};

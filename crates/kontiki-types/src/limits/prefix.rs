@@ -1,6 +1,7 @@
 //! Names the table or prefix to which a write owes most of its size.
 
 use super::at_most;
+use super::exceeded::REMARK;
 use crate::error::Reject;
 use crate::key;
 
@@ -20,7 +21,11 @@ pub fn at_most_under<'k>(
     let prefix = largest_share(
         keys.map(|key| key::split_internal(key).map_or(key, |(_, user)| user)).collect(),
     );
-    at_most(&format!("{what} (the largest share under `{}`)", key::display(prefix)), actual, limit)
+    at_most(
+        &format!("{what}{REMARK}the largest share under `{}`)", key::display(prefix)),
+        actual,
+        limit,
+    )
 }
 
 /// Groups the keys by their first path segment, and returns what the keys of the largest group have

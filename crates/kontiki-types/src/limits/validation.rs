@@ -4,8 +4,8 @@
 use bytes::Bytes;
 
 use super::{
-    BATCH_GET_BYTES_MAX, BATCH_GET_KEYS_MAX, DELETE_RANGES_MAX, KEY_BYTES_MAX, REQUEST_BYTES_MAX,
-    SCAN_PAGE_BYTES_MAX, SCAN_ROWS_MAX, SPLIT_KEY_BYTES_MAX, VALUE_BYTES_MAX,
+    BATCH_GET_BYTES_MAX, BATCH_GET_KEYS_MAX, DELETE_RANGES_MAX, KEY_BYTES_MAX, Limit,
+    REQUEST_BYTES_MAX, SCAN_PAGE_BYTES_MAX, SCAN_ROWS_MAX, SPLIT_KEY_BYTES_MAX, VALUE_BYTES_MAX,
     WRITE_RAISED_CONDITIONS_MAX, WRITE_RAISED_OPS_MAX, at_most, at_most_under, check_ttl,
 };
 use crate::error::Reject;
@@ -15,22 +15,23 @@ use crate::read::{Changes, Read, Row, Scan};
 use crate::txn::{ReadRange, Txn};
 use crate::write::{Condition, Op, Write};
 
-/// What a rejection for exceeding `DELETE_RANGE_KEYS_MAX` says it has measured.
-pub const DELETED_KEYS: &str =
-    "keys counted so far in a range that one write deletes in one partition";
-
-/// Returns whether a smaller transaction would stay within the limit that a `Reject::TooLarge`
-/// names. Nodes of every release identify a limit only by that text, and those of a whole write say
-/// "one write".
-pub fn grows_with_transaction(what: &str) -> bool {
-    what.contains("one write") && what != DELETED_KEYS
-}
-
 /// The maximum overhead per key in a batch get's response: framing, plus the response header's
 /// entry for the key's partition.
 const BATCH_GET_FRAME_BYTES: usize = 64;
 /// The maximum size of a batch get's response header, not counting its entries for partitions.
 const BATCH_GET_HEADER_BYTES: usize = 256;
+
+/// Checks the name of a user or a namespace.
+pub(crate) fn check_name(kind: &str, name: &str, bytes_max: usize) -> Result<(), Reject> {
+    let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-');
+    if (1..=bytes_max).contains(&name.len()) && name.bytes().all(is_allowed) {
+        return Ok(());
+    }
+    let name = key::display(name.as_bytes());
+    Err(Reject::invalid(format!(
+        "`{name}` is not a valid {kind} name; give 1 to {bytes_max} characters of a-z 0-9 . _ -"
+    )))
+}
 
 /// Checks that a user key is between 1 and `KEY_BYTES_MAX` bytes long.
 pub fn check_user_key(user: &[u8]) -> Result<(), Reject> {
@@ -147,14 +148,14 @@ fn check_branches(write: &Write<Bytes>, otherwise: &[Op<Bytes>]) -> Result<(), R
 
     let written = write.ops.iter().chain(otherwise).map(Op::key);
     at_most_under(
-        "operations of one write",
+        Limit::Operations.name(),
         write.ops.len() + otherwise.len(),
         WRITE_RAISED_OPS_MAX,
         written,
     )?;
     let read = write.conditions.iter().map(Condition::key);
     at_most_under(
-        "conditions of one write",
+        Limit::Conditions.name(),
         write.conditions.len(),
         WRITE_RAISED_CONDITIONS_MAX,
         read,
@@ -162,7 +163,7 @@ fn check_branches(write: &Write<Bytes>, otherwise: &[Op<Bytes>]) -> Result<(), R
 
     let ranges =
         write.ops.iter().chain(otherwise).filter(|op| matches!(op, Op::DeleteRange { .. })).count();
-    at_most("range deletes of one write", ranges, DELETE_RANGES_MAX)?;
+    at_most(Limit::RangeDeletes.name(), ranges, DELETE_RANGES_MAX)?;
     write.ops.iter().chain(otherwise).try_for_each(check_op)?;
 
     for condition in &write.conditions {

@@ -41,9 +41,9 @@ impl PartitionMap {
         let mut risks = BTreeMap::<String, Vec<PartitionId>>::new();
         for (domain, nodes) in domains {
             for descriptor in &self.partitions {
-                let voters = || descriptor.replicas.iter().filter(|replica| replica.votes());
-                let inside = voters().filter(|replica| nodes.contains(&replica.node)).count();
-                if inside > 1 && inside * 2 > voters().count() {
+                let inside =
+                    descriptor.voters().filter(|replica| nodes.contains(&replica.node)).count();
+                if inside > 1 && inside * 2 > descriptor.voters().count() {
                     risks.entry(domain.clone()).or_default().push(descriptor.id);
                 }
             }
@@ -56,10 +56,7 @@ impl PartitionMap {
     /// loopback that have different zones count as different hosts.
     pub fn sole_domain(&self) -> Option<String> {
         let members = || self.nodes.iter().filter(|node| node.state.is_member());
-        let is_replicated = self
-            .partitions
-            .iter()
-            .any(|one| one.replicas.iter().filter(|replica| replica.votes()).count() > 1);
+        let is_replicated = self.partitions.iter().any(|one| one.voters().count() > 1);
         let first = members().next().filter(|_| is_replicated)?;
         let has_all =
             |zone: &&str| members().all(|node| node.failure_domains().any(|own| own == *zone));

@@ -91,17 +91,13 @@ impl Transaction {
             Some(Reject::VersionTooOld { version, .. }) if !is_required(version) => {
                 self.conflict = Some(Vec::new())
             }
-            Some(Reject::TooLarge { what, actual, limit })
-                if limits::grows_with_transaction(&what) =>
+            Some(ref reject @ Reject::TooLarge { ref what, actual, limit })
+                if reject.exceeded().is_some_and(limits::Limit::grows_with_transaction) =>
             {
                 let remedy = "split the work into several transactions, narrow or limit the \
                               queries, or read through the client under `tx.outside`";
                 let message = format!("{what} is {actual}, the limit is {limit}; {remedy}");
-                return Error::with_source(
-                    error.kind(),
-                    message,
-                    CallError::from(Reject::TooLarge { what, actual, limit }),
-                );
+                return Error::with_source(error.kind(), message, CallError::from(reject.clone()));
             }
             _ => {}
         }

@@ -29,7 +29,7 @@ use kontiki_proto::v1::stream_answer::Response as Answer;
 use kontiki_proto::v1::stream_call::Request as Question;
 use kontiki_proto::{Pack, error, v1};
 use kontiki_types::access::OnBehalf;
-use kontiki_types::limits::{ANSWER_BYTES_MAX, STREAM_BYTES_MAX, STREAM_CALLS_MAX};
+use kontiki_types::limits::{ANSWER_BYTES_MAX, Limit, STREAM_BYTES_MAX, STREAM_CALLS_MAX};
 use kontiki_types::{CallError, Reject, Retry};
 use tokio::sync::mpsc;
 use tokio::task::coop::unconstrained;
@@ -271,7 +271,7 @@ impl Work {
             _ => CARRIED_BYTES_MAX,
         };
         if size > size_max {
-            let what = "bytes of the answer".to_owned();
+            let what = Limit::StreamAnswer.name().to_owned();
             let actual = size as u64;
             let limit = size_max as u64;
             response = failure(failed(Reject::TooLarge { what, actual, limit }));

@@ -39,9 +39,7 @@ pub struct Weight {
 impl Weight {
     /// Rejects a write whose conditions read too much.
     pub fn check(self) -> Result<(), Reject> {
-        let what = "bytes counted so far in the values that the conditions of one write cover in \
-                    one partition";
-        limits::at_most(what, self.read_bytes, CONDITION_BYTES_MAX)
+        limits::at_most(limits::Limit::ConditionBytes.name(), self.read_bytes, CONDITION_BYTES_MAX)
     }
 
     /// Returns the size of the values that a put would have to carry to cost as much, up to the

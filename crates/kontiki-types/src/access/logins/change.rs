@@ -7,16 +7,13 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Account, Logins, Password, Permission, TokenKey};
+use super::{Account, LoginRefusal, Logins, Password, Permission, TokenKey};
 use crate::access::change::within;
 use crate::access::{ANONYMOUS, ROOT, Rules, check_user_name};
 use crate::limits::{
     GRANT_PREFIX_BYTES_MAX, LOGIN_BYTES_MAX, LOGIN_NAME_BYTES_MAX, LOGIN_PERMISSIONS_MAX, USERS_MAX,
 };
 use crate::{Reject, encoding, key};
-
-const NOT_ALLOWED: &str = "invalid auth management";
-const NO_ROLE: &str = "role name not found";
 
 /// One change to the accounts and roles. Its `Display` output is the entry in the audit log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,12 +57,8 @@ pub enum LoginChange {
     SetAccount { user: String, password: Password, roles: BTreeSet<String> },
 }
 
-fn refused(text: &str) -> Reject {
-    Reject::invalid(format!("etcdserver: {text}"))
-}
-
-fn require(holds: bool, otherwise: &str) -> Result<(), Reject> {
-    if holds { Ok(()) } else { Err(refused(otherwise)) }
+fn require(holds: bool, otherwise: LoginRefusal) -> Result<(), Reject> {
+    if holds { Ok(()) } else { Err(otherwise.into()) }
 }
 
 impl LoginChange {
@@ -84,8 +77,8 @@ impl LoginChange {
             Self::Enable | Self::Protect if logins.enabled => return Ok(false),
             Self::Enable | Self::Protect => {
                 if *self == Self::Enable {
-                    require(logins.accounts.contains_key(ROOT), "root user does not exist")?;
-                    require(logins.is_admin(ROOT), "root user does not have root role")?;
+                    require(logins.accounts.contains_key(ROOT), LoginRefusal::NoRootUser)?;
+                    require(logins.is_admin(ROOT), LoginRefusal::NoRootRole)?;
                 }
                 logins.enabled = true;
                 logins.head.token_key = TokenKey(token_key);
@@ -129,12 +122,12 @@ impl LoginChange {
         let is_enabled = logins.enabled;
         match self {
             Self::AddUser { user, password } => {
-                require(!logins.accounts.contains_key(user), "user name already exists")?;
+                require(!logins.accounts.contains_key(user), LoginRefusal::UserExists)?;
                 *create(logins, rules, user)? =
                     Account { password: password.clone(), roles: BTreeSet::new(), stamp };
             }
             Self::RemoveUser { user } => {
-                require(!is_enabled || user != ROOT, NOT_ALLOWED)?;
+                require(!is_enabled || user != ROOT, LoginRefusal::NotAllowed)?;
                 existing(logins, rules, user)?;
                 logins.accounts.remove(user);
                 rules.users.remove(user);
@@ -146,19 +139,19 @@ impl LoginChange {
             }
             Self::GrantRole { user, role } => {
                 existing(logins, rules, user)?.roles.insert(role.clone());
-                require(role == ROOT || logins.roles.contains_key(role), NO_ROLE)?;
+                require(role == ROOT || logins.roles.contains_key(role), LoginRefusal::NoRole)?;
             }
             Self::RevokeRole { user, role } => {
-                require(!is_enabled || user != ROOT || role != ROOT, NOT_ALLOWED)?;
+                require(!is_enabled || user != ROOT || role != ROOT, LoginRefusal::NotAllowed)?;
                 require(
                     existing(logins, rules, user)?.roles.remove(role),
-                    "role is not granted to the user",
+                    LoginRefusal::RoleNotGranted,
                 )?;
             }
             Self::SetAccount { user, password, roles } => {
                 require(
                     roles.iter().all(|role| role == ROOT || logins.roles.contains_key(role)),
-                    NO_ROLE,
+                    LoginRefusal::NoRole,
                 )?;
                 let account = create(logins, rules, user)?;
                 account.roles = roles.clone();
@@ -177,34 +170,34 @@ impl LoginChange {
     fn change_role(&self, logins: &mut Logins) -> Result<(), Reject> {
         match self {
             Self::AddRole { role } => {
-                check_name("role", role)?;
+                check_name("role", role, LoginRefusal::EmptyRoleName)?;
                 require(
                     logins.roles.insert(role.clone(), Vec::new()).is_none(),
-                    "role name already exists",
+                    LoginRefusal::RoleExists,
                 )?;
             }
             Self::RemoveRole { role } => {
-                require(!logins.enabled || role != ROOT, NOT_ALLOWED)?;
-                require(logins.roles.remove(role).is_some(), NO_ROLE)?;
+                require(!logins.enabled || role != ROOT, LoginRefusal::NotAllowed)?;
+                require(logins.roles.remove(role).is_some(), LoginRefusal::NoRole)?;
                 for account in logins.accounts.values_mut() {
                     account.roles.remove(role);
                 }
             }
             Self::GrantPermission { role, permission } => {
                 check_permission(permission)?;
-                let held = logins.roles.get_mut(role).ok_or_else(|| refused(NO_ROLE))?;
+                let held = logins.roles.get_mut(role).ok_or(LoginRefusal::NoRole)?;
                 held.retain(|other| other.key != permission.key || other.end != permission.end);
                 held.push(permission.clone());
                 held.sort();
             }
             Self::RevokePermission { role, key, end } => {
-                let held = logins.roles.get_mut(role).ok_or_else(|| refused(NO_ROLE))?;
+                let held = logins.roles.get_mut(role).ok_or(LoginRefusal::NoRole)?;
                 let count = held.len();
                 held.retain(|other| other.key != *key || other.end != *end);
-                require(held.len() < count, "permission is not granted to the role")?;
+                require(held.len() < count, LoginRefusal::PermissionNotGranted)?;
             }
             Self::SetRole { role, permissions } => {
-                check_name("role", role)?;
+                check_name("role", role, LoginRefusal::EmptyRoleName)?;
                 permissions.iter().try_for_each(check_permission)?;
                 let mut sorted = permissions.clone();
                 sorted.sort();
@@ -223,7 +216,7 @@ fn create<'l>(
     rules: &mut Rules,
     user: &str,
 ) -> Result<&'l mut Account, Reject> {
-    check_name("user", user)?;
+    check_name("user", user, LoginRefusal::EmptyUserName)?;
     if check_user_name(user).is_ok() && ![ROOT, ANONYMOUS].contains(&user) {
         rules.users.entry(user.to_owned()).or_default();
     }
@@ -238,14 +231,14 @@ fn existing<'l>(
 ) -> Result<&'l mut Account, Reject> {
     require(
         logins.accounts.contains_key(user) || rules.users.contains_key(user),
-        "user name not found",
+        LoginRefusal::NoUser,
     )?;
     Ok(logins.accounts.entry(user.to_owned()).or_default())
 }
 
 /// Checks the name of a user or role. Names appear unescaped in logs and in the labels of metrics.
-fn check_name(kind: &str, name: &str) -> Result<(), Reject> {
-    require(!name.is_empty(), &format!("{kind} name is empty"))?;
+fn check_name(kind: &str, name: &str, if_empty: LoginRefusal) -> Result<(), Reject> {
+    require(!name.is_empty(), if_empty)?;
     if name.len() > LOGIN_NAME_BYTES_MAX
         || name.contains(|one: char| one.is_control() || matches!(one, '"' | '\\'))
     {
@@ -261,7 +254,7 @@ fn check_name(kind: &str, name: &str) -> Result<(), Reject> {
 fn check_permission(Permission { key, end, reads, writes }: &Permission) -> Result<(), Reject> {
     require(
         !key.is_empty() && (end.is_empty() || end[..] == [0] || key < end) && (*reads || *writes),
-        NOT_ALLOWED,
+        LoginRefusal::NotAllowed,
     )?;
     within(
         key.len().max(end.len()),

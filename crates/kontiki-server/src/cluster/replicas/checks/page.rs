@@ -4,7 +4,7 @@
 use std::io;
 
 use kontiki_storage::machine::Machine;
-use kontiki_types::check::{DIVERGED, PageReply, PageRequest};
+use kontiki_types::check::{PageReply, PageRequest, Unreadable};
 use kontiki_types::{CallError, Fault};
 
 use crate::base::env::DataDir;
@@ -22,9 +22,6 @@ pub(super) const BACKGROUND_PAGE_BYTES: u32 = 64 * 1024;
 pub(super) const SLACK: u32 = 4;
 /// The number of bytes after which the reading thread yields the processor.
 const YIELD_EVERY_BYTES: u64 = 2 * 1024;
-/// The prefix of the error text with which a replica replies if its files are intact but contain a
-/// malformed record.
-pub(super) const MALFORMED_RECORD: &str = "a record is wrong";
 
 /// Returns the digest of one page, read from the view of the engine that the replica took when the
 /// check began.
@@ -61,7 +58,7 @@ pub(crate) async fn read(this: &ThisNode, request: PageRequest) -> Result<PageRe
         groups.release_diverged(&group);
     }
     if group.has_diverged() {
-        return Ok(Err(DIVERGED.to_owned()));
+        return Ok(Err(Unreadable::Diverged));
     }
 
     let digest = match groups.damage().or_else(|| group.corruption()) {
@@ -116,9 +113,9 @@ pub(crate) async fn read(this: &ThisNode, request: PageRequest) -> Result<PageRe
             // must not appear in the check's reported finding.
             let is_of_files = this.replicas.engine().is_some_and(|engine| engine.is_damage(&fault));
             Ok(Err(if is_of_files {
-                fault.to_string()
+                Unreadable::Damaged(fault.to_string())
             } else {
-                format!("{MALFORMED_RECORD}; the log of {node} has the details")
+                Unreadable::MalformedRecord(format!("the log of {node} has the details"))
             }))
         }
         Err(fault) => Err(CallError::unavailable(format!(

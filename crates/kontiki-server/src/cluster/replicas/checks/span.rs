@@ -15,12 +15,12 @@ use kontiki_client::rpc::request::CheckPage;
 use kontiki_raft::Group;
 use kontiki_storage::machine::{describe_span, share_before};
 use kontiki_types::check::{
-    CheckState, CheckedSpan, DIVERGED, Finding, PageReply, PageRequest, ROUND_PPM,
+    CheckState, CheckedSpan, Finding, PageReply, PageRequest, ROUND_PPM, Unreadable,
 };
 use kontiki_types::{Bytes, CallError, Descriptor, Replica, Role};
 use tokio::time::{Instant, sleep};
 
-use super::page::{BACKGROUND_PAGE_BYTES, MALFORMED_RECORD, SLACK};
+use super::page::{BACKGROUND_PAGE_BYTES, SLACK};
 use super::verdict::{Verdict, compare};
 use crate::state::this_node::ThisNode;
 
@@ -278,8 +278,7 @@ impl Comparison<'_> {
     /// Returns the result that ends the check, if it has to keep replicas that say that they have
     /// diverged.
     fn kept(&self, replies: &[(Replica, PageReply)]) -> Option<CheckedSpan> {
-        let diverged =
-            replies.iter().filter(|(_, reply)| reply.as_ref().is_err_and(|why| why == DIVERGED));
+        let diverged = replies.iter().filter(|(_, reply)| *reply == Err(Unreadable::Diverged));
         let diverged: Vec<_> = diverged.map(|(replica, _)| *replica).collect();
         let keeps = !diverged.is_empty() && self.pace.cause != Cause::Discard;
         keeps.then(|| {
@@ -334,16 +333,17 @@ impl Comparison<'_> {
         action: Option<Action>,
     ) -> Result<PageReply, CallError> {
         let partition = self.descriptor.id;
-        let mut request = PageRequest::new(
+        let request = PageRequest {
             partition,
-            replica.id,
-            self.begun,
-            (from.clone(), to.clone()),
+            replica: replica.id,
+            begun: self.begun,
+            from: from.clone(),
+            to: to.clone(),
             bytes_max,
-        );
-        request.saves = action == Some(Action::Save);
-        request.stops = action == Some(Action::Stop);
-        request.releases = action == Some(Action::Release);
+            saves: action == Some(Action::Save),
+            stops: action == Some(Action::Stop),
+            releases: action == Some(Action::Release),
+        };
 
         let reply = self
             .this
@@ -353,11 +353,10 @@ impl Comparison<'_> {
             .send_to(replica.node, CheckPage { page: request })
             .await;
         let why = match reply {
-            Ok(Err(why))
-                if why == DIVERGED
-                    && matches!(self.pace.cause, Cause::Schedule | Cause::Restart) =>
+            Ok(Err(why @ Unreadable::Diverged))
+                if matches!(self.pace.cause, Cause::Schedule | Cause::Restart) =>
             {
-                why
+                why.to_string()
             }
             Ok(reply) => return Ok(reply),
             Err(error) => error.to_string(),
@@ -382,7 +381,7 @@ impl Comparison<'_> {
                     Ok(_) if matches!(self.pace.cause, Cause::Restart | Cause::Request) => {
                         Action::Stop
                     }
-                    Err(why) if why == DIVERGED => Action::Release,
+                    Err(Unreadable::Diverged) => Action::Release,
                     _ => return None,
                 };
                 let replica = *replica;
@@ -412,9 +411,8 @@ impl Comparison<'_> {
     /// If the replicas have read different records, makes each one save its records.
     async fn save_page(&self, replies: &[(Replica, PageReply)], page: (&Bytes, &Bytes)) {
         let mut digests = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok());
-        let is_malformed = replies
-            .iter()
-            .any(|(_, reply)| reply.as_ref().is_err_and(|why| why.starts_with(MALFORMED_RECORD)));
+        let is_malformed =
+            replies.iter().any(|(_, reply)| matches!(reply, Err(Unreadable::MalformedRecord(_))));
         if is_malformed || digests.next().is_some_and(|first| digests.any(|other| other != first)) {
             let saved = join_all(self.replicas.iter().map(|replica| {
                 self.ask(*replica, page, self.page_bytes * SLACK, Some(Action::Save))

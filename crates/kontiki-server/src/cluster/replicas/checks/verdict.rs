@@ -1,9 +1,7 @@
 //! Compares the replicas' digests of one page.
 
 use kontiki_types::Replica;
-use kontiki_types::check::{DIVERGED, Digest, PageReply};
-
-use super::page::MALFORMED_RECORD;
+use kontiki_types::check::{Digest, PageReply, Unreadable};
 
 /// The result of a comparison.
 #[derive(Debug, PartialEq, Eq)]
@@ -41,12 +39,12 @@ pub(super) fn compare(replies: &[(Replica, PageReply)], voters: usize) -> Verdic
     // same node, which recovers only once it has no replica left.
     let failed = || {
         replies.iter().filter(|(_, reply)| {
-            reply.as_ref().is_err_and(|why| !why.starts_with(MALFORMED_RECORD))
+            matches!(reply, Err(Unreadable::Diverged | Unreadable::Damaged(_)))
         })
     };
 
     // A diverged replica goes first, because it does not vote.
-    let votes = |reply: &PageReply| !reply.as_ref().is_err_and(|why| why == DIVERGED);
+    let votes = |reply: &PageReply| *reply != Err(Unreadable::Diverged);
     let next = failed()
         .min_by_key(|(replica, reply)| (votes(reply), replica.node))
         .filter(|_| voters >= 3 && agreeing.len() + failed().count() == voters);
@@ -114,8 +112,8 @@ mod tests {
             let mut digest = Digest::default();
             digest.checksum = c as u32;
             match c {
-                '!' => Err("bad block".to_owned()),
-                '~' => Err(DIVERGED.to_owned()),
+                '!' => Err(Unreadable::Damaged("bad block".to_owned())),
+                '~' => Err(Unreadable::Diverged),
                 _ => Ok(digest),
             }
         };
