@@ -16,6 +16,7 @@ use kontiki_types::{CallError, Condition, NamespaceId, Op, Reject, Version, key,
 
 use super::MachineReader;
 use crate::engine::Engine;
+use crate::machine::row_cache::RowCache;
 use crate::mvcc;
 
 /// So many conditions on single keys cannot exceed the limit, and are not measured.
@@ -102,11 +103,15 @@ impl Lookups {
         lookups
     }
 
-    fn weigh(&self, engine: &dyn Engine) -> Result<Weight, CallError> {
+    fn weigh(&self, cache: &RowCache, engine: &dyn Engine) -> Result<Weight, CallError> {
         let mut weight = Weight::default();
         for (key, uses) in &self.0 {
-            let value_bytes =
-                mvcc::value_at(engine, key, Version::MAX)?.map_or(0, |(_, value)| value.len());
+            // The writer has usually just read the key.
+            let value = match cache.get(key, Version::MAX) {
+                Some(row) => row.map(|row| row.value),
+                None => mvcc::value_at(engine, key, Version::MAX)?.map(|(_, value)| value),
+            };
+            let value_bytes = value.map_or(0, |value| value.len());
             weight.read_bytes += uses.conditions * value_bytes;
             weight.rewritten_bytes += uses.touches * value_bytes;
             if weight.read_bytes > CONDITION_BYTES_MAX || weight.rewritten_bytes > REQUEST_BYTES_MAX
@@ -141,12 +146,12 @@ impl MachineReader {
         if lookups.0.len() > CACHED_KEYS_MAX {
             return None;
         }
-        self.in_cache(|engine| lookups.weigh(engine))?.ok()
+        self.in_cache(|engine| lookups.weigh(&self.published.cache, engine))?.ok()
     }
 
     /// Looks up the keys, until their weight exceeds a limit. Blocks.
     pub fn weigh(&self, lookups: &Lookups) -> Result<Weight, CallError> {
         let engine = self.open()?;
-        lookups.weigh(engine.as_ref())
+        lookups.weigh(&self.published.cache, engine.as_ref())
     }
 }
