@@ -24,9 +24,24 @@ pub struct Failure {
 }
 
 impl Failure {
+    /// The seed of the run.
+    pub fn seed(&self) -> u64 {
+        self.seed
+    }
+
     /// The reason: an error with its sources, or the text of a panic.
     pub fn why(&self) -> &str {
         &self.why
+    }
+
+    /// Returns the event log up to the failure, one event per line, each with its simulated time.
+    pub fn story(&self) -> &str {
+        &self.story
+    }
+
+    /// The simulated length of the run.
+    pub fn simulated(&self) -> Duration {
+        self.simulated
     }
 }
 
