@@ -18,7 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kontiki_client::toolkit::TransactionExt as _;
 use kontiki_client::{ScanOptions, Transaction, WriteBatch};
-use kontiki_types::{Error, KeyRange, PartitionId, Row, Version, key};
+use kontiki_types::{Error, ErrorKind, KeyRange, PartitionId, Row, Version, key};
 use tokio::time::Instant;
 
 use super::hints::check_not_guessing;
@@ -107,25 +107,26 @@ impl RawTable {
     /// Ends the leases of all handles. A handle that shuts out writers calls this after it has
     /// changed the record.
     pub(super) async fn revoke_witnesses(&self) -> Result<(), Error> {
-        // One transaction could not reach the partitions of all witnesses.
+        // A transaction would depend on a row that has changed already, which may be a busy one.
         for witness in self.listed_witnesses(&mut self.latest()).await? {
-            self.client.transact(async |tx| self.revoke(tx, vec![witness.clone()]).await).await?;
+            if let Some(row) = self.unchanged(&witness).await? {
+                let rewrite = WriteBatch::new().if_version(&row.key, row.version);
+                match self.client.write(rewrite.put_keeping_ttl(row.key, row.value)).await {
+                    Err(error) if error.kind() != ErrorKind::ConditionFailed => return Err(error),
+                    _ => {}
+                }
+            }
+            self.client.delete(self.listed_at(&witness)).await?;
         }
         Ok(())
     }
 
-    /// Like [`RawTable::revoke_witnesses`], for a transaction that changes the record.
+    /// Like [`RawTable::revoke_witnesses`], for a transaction that changes the record. After an
+    /// error, its writes are unchanged.
     pub(super) async fn revoke_witnesses_in(&self, tx: &mut Transaction) -> Result<(), Error> {
         check_not_guessing(tx)?;
-        let witnesses = self.listed_witnesses(&mut Source::Transaction(tx)).await?;
-        self.revoke(tx, witnesses).await
-    }
-
-    /// Rewrites the rows of those witnesses that are unchanged. After an error, the transaction's
-    /// writes are as they were.
-    async fn revoke(&self, tx: &mut Transaction, witnesses: Vec<Witness>) -> Result<(), Error> {
         let mut changes = WriteBatch::new();
-        for witness in witnesses {
+        for witness in self.listed_witnesses(&mut Source::Transaction(tx)).await? {
             let row = tx.get(witness.key.clone()).await?;
             if let Some(row) = row.filter(|row| row.version == witness.version) {
                 changes = changes.put_keeping_ttl(row.key, row.value);
@@ -180,7 +181,7 @@ impl RawTable {
             if !range.contains(&self.internal(&witness.key)) {
                 continue;
             }
-            match self.client.get(&witness.key).await?.filter(|it| it.version == witness.version) {
+            match self.unchanged(&witness).await? {
                 Some(row) => chosen = Some(Witness::of(row)),
                 None => changes = changes.delete(self.listed_at(&witness)),
             }
@@ -224,6 +225,10 @@ impl RawTable {
             })
         };
         Ok(entries.iter().filter_map(parse).collect())
+    }
+
+    async fn unchanged(&self, witness: &Witness) -> Result<Option<Row>, Error> {
+        Ok(self.client.get(&witness.key).await?.filter(|row| row.version == witness.version))
     }
 
     fn listed_at(&self, witness: &Witness) -> Bytes {
