@@ -13,6 +13,7 @@ use kontiki_client::admin::{NodeStatus, PartitionStatus, Problem, Severity};
 use kontiki_client::rpc::health::{Health, Partition};
 use serde_json::{Value, json};
 
+use super::node::NOTE_TIMEOUT;
 use super::{access, backup, doctor, findings};
 use crate::args::low::TransferLeaderArgs;
 use crate::encoding::Encoding;
@@ -366,26 +367,30 @@ pub fn show_key(user: &[u8], encoding: Encoding) -> String {
 /// is the default one.
 pub fn show_keys(range: &KeyRange, names: &Namespaces, encoding: Encoding) -> String {
     let name = |id| names.get(id).map(|namespace| namespace.name.clone());
+    let named = |id| name(id).unwrap_or_else(|| id.to_string());
     let bound =
         |internal: &[u8], open: &str| match (other_namespace(internal), user_bound(internal)) {
             (None, []) => open.to_owned(),
             (None, user) => show_key(user, encoding),
-            // A namespace ends where the next id begins, which may not be in use.
-            (Some(id), []) => name(id)
-                .or_else(|| Some(format!("end of {}", name(NamespaceId(id.0 - 1))?)))
-                .unwrap_or_else(|| id.to_string()),
-            (Some(id), user) => format!(
-                "{}:{}",
-                name(id).unwrap_or_else(|| id.to_string()),
-                show_key(user, encoding)
-            ),
+            (Some(id), []) => named(id),
+            (Some(id), user) => format!("{}:{}", named(id), show_key(user, encoding)),
         };
-    format!("{} .. {}", bound(&range.start, "-inf"), bound(&range.end, "+inf"))
+
+    // A namespace ends where the next id begins, which may not be in use.
+    let end = if let (Some(id), []) = (other_namespace(&range.end), user_bound(&range.end))
+        && name(id).is_none()
+        && let Some(previous) = name(NamespaceId(id.0 - 1))
+    {
+        format!("end of {previous}")
+    } else {
+        bound(&range.end, "+inf")
+    };
+    format!("{} .. {end}", bound(&range.start, "-inf"))
 }
 
 /// Fetches the names of the namespaces. If that fails, ranges are shown with their ids.
 pub async fn namespace_names(client: &Client) -> Namespaces {
-    let listed = client.list_namespaces(Selection::All).await;
+    let listed = client.with_timeout(NOTE_TIMEOUT).list_namespaces(Selection::All).await;
     Namespaces::of(NamespaceId::default(), listed.map_or_default(|listed| listed.namespaces))
 }
 
@@ -593,6 +598,7 @@ mod tests {
         for (start, end, shown) in [
             (at(1, "g"), at(2, ""), r#""g" .. sales"#),
             (at(2, "m"), at(3, ""), r#"sales:"m" .. end of sales"#),
+            (at(3, ""), at(4, ""), "ns3 .. ns4"),
             (at(4, ""), at(4, "m"), r#"ns4 .. ns4:"m""#),
         ] {
             assert_eq!(show_keys(&KeyRange::new(start, end), &names, Encoding::Text), shown);

@@ -20,7 +20,7 @@ use crate::values::NodeName;
 
 const POLL_EVERY: Duration = Duration::from_millis(200);
 /// The timeout of a call that only adds a note to a result.
-const NOTE_TIMEOUT: Duration = Duration::from_secs(1);
+pub const NOTE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub async fn run(client: &Client, output: Output, command: NodeCommand) -> Result<(), Stop> {
     match command {
