@@ -42,9 +42,8 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     file.write_all(&bytes).expect("writes");
     let table = Table::scan(file.path().to_owned(), &bytes, manifest.tables.values().next());
     table.may_have_deleted(&table);
-    for record in Merge::new(&[table]) {
-        record.expect("an accepted block is readable");
-    }
+    let mut merge = Merge::new(std::slice::from_ref(&table));
+    while merge.next_live().expect("an accepted block is readable").is_some() {}
 });
 
 fn resealed_manifest(input: &[u8]) -> Vec<u8> {
