@@ -45,6 +45,7 @@ mod oversized;
 mod pages;
 mod query;
 mod read;
+mod record;
 mod repair;
 mod revert;
 mod sample;

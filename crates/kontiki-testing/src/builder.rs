@@ -20,6 +20,7 @@ use kontiki_server::{LogOptions, Node, NodeBuilder};
 use kontiki_types::{Bytes, NodeId};
 use parking_lot::Mutex;
 
+use crate::clock::millis;
 use crate::cluster::Cluster;
 use crate::failure::{Failure, SEED_VARIABLE};
 use crate::host::{Death, Host, Pace, Service};
@@ -375,10 +376,6 @@ impl Builder {
         }
         host
     }
-}
-
-pub(crate) fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// An error with its sources, as text.

@@ -84,3 +84,7 @@ impl Wall {
         self.ahead_us.store(0, Ordering::Relaxed);
     }
 }
+
+pub(crate) fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}

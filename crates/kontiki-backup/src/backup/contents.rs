@@ -10,15 +10,13 @@ use kontiki_client::{Client, ScanOptions};
 use kontiki_types::access::{Fingerprint, Mode, Users};
 use kontiki_types::logins::Logins;
 use kontiki_types::namespace::{DEFAULT_NAME, Namespace, Quotas, Selection};
+use kontiki_types::pinned::{Call, Freshness, Query, Revision};
 use kontiki_types::{ClusterId, Descriptor, Error, ErrorKind, NamespaceId, NodeId, Version, key};
 
-use crate::error::ErrorExt as _;
-use crate::error::internal;
-
+use crate::error::{ErrorExt as _, internal};
 use crate::format::manifest::{Base, Manifest};
 use crate::format::row::Pinned;
 use crate::format::settings::SavedSettings;
-use crate::load::versions::revision;
 use crate::report::{Reporter, show_bytes};
 
 /// The namespace in which backup schedules hold their elections. Its keys are leased, so they need
@@ -282,4 +280,9 @@ async fn settings_of(client: &Client) -> Result<SavedSettings, Error> {
 /// Returns the id of the cluster, which a client knows once it has fetched the map.
 pub(crate) fn cluster_of(client: &Client) -> Result<ClusterId, Error> {
     client.cluster().ok_or_else(|| internal("the cluster did not report its id"))
+}
+
+/// Returns the current revision of the client's namespace, which must be pinned (etcd-compatible).
+pub(crate) async fn revision(client: &Client) -> Result<Revision, Error> {
+    Ok(client.rpc().pinned(Call::Query(Query::Members, Freshness::Linearizable)).await?.revision)
 }

@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use kontiki_client::Client;
 use kontiki_types::namespace::Selection;
-use kontiki_types::pinned::{Call, Freshness, Query, Revision};
+use kontiki_types::pinned::Revision;
 use kontiki_types::{Error, Version};
 
 /// A restored pinned (etcd-compatible) namespace starts at a revision equal to the Unix time in ms
@@ -38,11 +38,6 @@ fn revision_after(copied: Revision, now_ms: i64) -> Revision {
     } else {
         copied.saturating_add(REVISIONS_SKIPPED)
     }
-}
-
-/// Returns the current revision of the client's namespace, which must be pinned (etcd-compatible).
-pub(crate) async fn revision(client: &Client) -> Result<Revision, Error> {
-    Ok(client.rpc().pinned(Call::Query(Query::Members, Freshness::Linearizable)).await?.revision)
 }
 
 /// Ensures that every later write in the client's namespace gets a version above `floor`. The

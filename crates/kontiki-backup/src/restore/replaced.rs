@@ -7,9 +7,10 @@ use kontiki_types::namespace::Namespace;
 use kontiki_types::pinned::Revision;
 use kontiki_types::{Error, NamespaceId, Version};
 
+use crate::backup::contents::revision;
 use crate::backup::pages::replaced_name;
 use crate::error::usage;
-use crate::load::versions::{raise_clocks, revision};
+use crate::load::versions::raise_clocks;
 
 /// How far above the old namespace's last observed version the restored namespace's versions start.
 /// The margin is needed because the old namespace accepts writes until all nodes have learned of

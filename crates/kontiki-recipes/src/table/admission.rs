@@ -18,32 +18,12 @@ use tokio::time::sleep;
 use super::change::{Action, Entry};
 use super::hints::check_not_guessing;
 use super::layout::{Boxed, RawTable, Span};
-use super::schema::{Listed, Mark, Schema};
+use super::record::{Admitted, Listed, Mark, Schema};
 use crate::schema_error::SchemaError;
 
 /// How long the writers of a row pause for an upgrade that they keep from committing. It covers
 /// several round trips.
 const PAUSE_FOR_UPGRADE: Duration = Duration::from_millis(200);
-
-/// The terms on which a handle may write.
-#[derive(Default)]
-pub(super) struct Admitted {
-    /// The record as it must be after a put by this handle.
-    pub(super) schema: Schema,
-    /// Whether that differs from the stored record.
-    pub(super) is_changed: bool,
-    /// The stored record. A table that only plain handles have written has none.
-    record: Option<Row>,
-    /// The unique indexes whose stored entries another function has computed.
-    foreign: Vec<String>,
-}
-
-impl Admitted {
-    /// Returns the row version of the stored record.
-    pub(super) fn version(&self) -> Version {
-        self.record.as_ref().map_or(Version::ZERO, |row| row.version)
-    }
-}
 
 impl RawTable {
     /// Checks that this handle may write the row at `key`, and others with it. If `reads_row`, that

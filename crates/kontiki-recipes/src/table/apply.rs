@@ -7,11 +7,10 @@
 use kontiki_client::Transaction;
 use kontiki_types::Error;
 
-use super::admission::Admitted;
 use super::change::{Action, Change, Write, weight};
 use super::expiry::Expiry;
 use super::layout::RawTable;
-use super::schema::Mark;
+use super::record::{Admitted, Mark};
 
 /// How much a transaction writes.
 #[derive(Default)]

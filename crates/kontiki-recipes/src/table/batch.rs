@@ -16,12 +16,12 @@ use kontiki_client::{ScanOptions, Transaction, WriteBatch};
 use kontiki_types::lease::{Lifetime, Ttl};
 use kontiki_types::{Error, Row, Version, key, limits};
 
-use super::admission::Admitted;
 use super::apply::Applied;
 use super::change::{Change, NewRow, Write, weight};
 use super::expiry::Expiry;
 use super::hints::check_not_guessing;
 use super::layout::RawTable;
+use super::record::Admitted;
 
 /// Fewer rows would gain less from a condition on their range than the scan may waste.
 const RANGE_ROWS_MIN: usize = 64;

@@ -11,7 +11,7 @@ use kontiki_client::Transaction;
 use kontiki_client::toolkit::TransactionExt as _;
 use kontiki_types::{Error, ErrorKind, PartitionId, Version};
 
-use super::admission::Admitted;
+use super::record::Admitted;
 use super::witness_leases::Partition;
 
 /// After this many consecutive puts of new rows, a put assumes that its row is new too.

@@ -10,7 +10,7 @@ use kontiki_client::{ScanOptions, Transaction};
 use kontiki_types::{Error, ErrorKind, Row, Version, key};
 
 use super::layout::{Boxed, RawIndex, RawTable, Span};
-use super::schema::Mark;
+use super::record::Mark;
 use super::source::{Source, is_too_large};
 
 impl RawTable {

@@ -22,7 +22,7 @@ use super::change::NewRow;
 use super::expiry::Expiry;
 use super::layout::{Boxed, RawTable};
 use super::lookup::RawQuery;
-use super::schema::Schema;
+use super::record::Schema;
 use super::source::{Source, is_too_large};
 use super::unique::UniqueViolation;
 use super::upgrade::Stage;

@@ -15,7 +15,7 @@ use kontiki_client::toolkit::unnoticed_by_transactions;
 use kontiki_types::{Error, Row, Version};
 
 use super::layout::{Boxed, RawIndex, RawTable, Span};
-use super::schema::Schema;
+use super::record::Schema;
 use super::source::Source;
 
 /// The number of keys that are sampled at each end, and of the entries that are checked for a row.

@@ -10,7 +10,7 @@ use kontiki_types::{Error, ErrorKind};
 use super::change::{Action, Change, Entry};
 use super::hints::check_not_guessing;
 use super::layout::RawTable;
-use super::schema::Schema;
+use super::record::Schema;
 use super::source::{Fetcher, Source};
 
 /// The cause of an `ErrorKind::ConditionFailed` that a unique index has raised.

@@ -32,8 +32,8 @@ pub(super) use self::stage::Stage;
 use super::bulk::Bulk;
 use super::compare::{MismatchKind, RawMismatch};
 use super::layout::{Boxed, RawIndex, RawTable};
+use super::record::{Listed, Mark, Schema};
 use super::repair::{FIRST_BATCH_ENTRIES, Repair};
-use super::schema::{Listed, Mark, Schema};
 use super::source::Source;
 use crate::calls::RETRY_AFTER;
 

@@ -11,7 +11,8 @@ use kontiki_types::{Error, ReadLevel, Reject, Row, Version, key, limits};
 
 use super::codec::{Codec, Json};
 use super::layout::RawTable;
-use super::schema::{RESTORING, Schema};
+use super::record::Schema;
+use super::schema::RESTORING;
 use super::witness::is_position;
 
 /// The number of rows that are read at once for the entries of an index. Each may have the largest

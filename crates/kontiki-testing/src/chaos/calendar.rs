@@ -14,8 +14,8 @@ use tokio::time::sleep;
 use super::describe;
 use super::injector::Observers;
 use super::timeline::Kind;
-use crate::builder::millis;
 use crate::clock;
+use crate::clock::millis;
 
 /// What is due within this time needs no skip.
 const NEAR_MS: u64 = 5_000;

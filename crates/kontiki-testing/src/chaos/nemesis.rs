@@ -20,7 +20,7 @@ use super::instances::Instances;
 use super::plan::{Moment, Plan, Planned, Profile, STEP};
 use super::timeline::{Actor, Event, Kind, Timeline, seconds};
 use super::traps::{Traps, Triggered};
-use crate::builder::millis;
+use crate::clock::millis;
 use crate::host::{Death, Host};
 use crate::links::{How, Trouble};
 use crate::stage::Stage;

@@ -22,7 +22,7 @@ use super::shrinking::{Budget, Shrunk};
 use super::summary::Summary;
 use super::trace::Trace;
 use super::verdict::{Judge, Remark, Verdict};
-use crate::builder::millis;
+use crate::clock::millis;
 use crate::failure::SEED_VARIABLE;
 
 const SEEDS_VARIABLE: &str = "KONTIKI_CHAOS_SEEDS";

@@ -30,8 +30,9 @@ use super::timeline::{Actor, Kind, Timeline, seconds};
 use super::trace::{Reached, Trace};
 use super::workload::{Closure, Phase, Program, Workload};
 use super::{child, expiry};
-use crate::builder::{Builder, Outcome, millis};
+use crate::builder::{Builder, Outcome};
 use crate::clock;
+use crate::clock::millis;
 use crate::cluster::Cluster;
 use crate::dice::mix;
 

@@ -19,8 +19,9 @@ use super::injector::Observers;
 use super::instances::Instance;
 use super::timeline::{ACTOR, Actor, Event, Kind, Timeline, seconds};
 use super::traps::Triggered;
-use crate::builder::{Outcome, millis, with_sources};
+use crate::builder::{Outcome, with_sources};
 use crate::clock;
+use crate::clock::millis;
 use crate::dice::Dice;
 
 /// The wait before a service that has failed to start is started again.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use kontiki_types::{Error, NodeId};
 
 use super::Cluster;
-use crate::builder::millis;
+use crate::clock::millis;
 use crate::links::{How, Set, Trouble};
 
 /// A machine in the simulated network.

@@ -6,7 +6,7 @@ use kontiki_types::{Error, ErrorKind, NodeId};
 use tokio::time::sleep;
 
 use super::{Cluster, not_running};
-use crate::builder::millis;
+use crate::clock::millis;
 use crate::host::{Death, Hang, Pace};
 use crate::links::{How, Trouble};
 use crate::{clock, process};

@@ -12,7 +12,7 @@ use crate::table::bulk::{Bulk, Job, YIELD_ROWS};
 use crate::table::change::{Change, Write};
 use crate::table::expiry::Expiry;
 use crate::table::layout::{Boxed, Span};
-use crate::table::schema::Schema;
+use crate::table::record::Schema;
 
 /// A row as a snapshot has it.
 pub(super) struct Prepared {

@@ -12,7 +12,7 @@ use kontiki_types::{Error, ErrorKind, Reject, Row, Version};
 use super::plan::Plan;
 use crate::schema_error::SchemaError;
 use crate::table::layout::{RawTable, Span};
-use crate::table::schema::Schema;
+use crate::table::record::Schema;
 use crate::table::source::Source;
 use crate::table::witness::is_position;
 
