@@ -39,7 +39,7 @@ fn each_probe_is_listed_and_each_scripted_situation_has_a_test() {
         };
         assert!(probes.remove(name), "no probe reports {name}");
         assert!(
-            class != "scripted" || tests.split(['"', ',']).any(|word| word == name),
+            class != "scripted" || tests.contains(&format!("\"{name}\"")),
             "no test requires {name}"
         );
     }
