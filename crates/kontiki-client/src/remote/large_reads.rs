@@ -46,7 +46,7 @@ impl LargeReads {
 
 /// Returns whether a node has refused to put a response on the stream because of its size.
 pub(super) fn is_too_large_for_stream(error: &CallError) -> bool {
-    matches!(error, CallError::Reject(reject) if reject.exceeded() == Some(Limit::StreamAnswer))
+    matches!(error, CallError::Reject(reject) if Limit::of(reject) == Some(Limit::StreamAnswer))
 }
 
 impl Remote {

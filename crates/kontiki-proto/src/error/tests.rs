@@ -337,7 +337,7 @@ fn typed_causes_cross_the_wire() {
         }
     };
     for limit in [Limit::ConditionBytes, Limit::DeletedKeys, Limit::StreamAnswer] {
-        assert_eq!(carried(at_most(limit.name(), 2, 1).unwrap_err()).exceeded(), Some(limit));
+        assert_eq!(Limit::of(&carried(at_most(limit.name(), 2, 1).unwrap_err())), Some(limit));
     }
     for refusal in [LoginRefusal::NotAllowed, LoginRefusal::NoRole] {
         assert_eq!(LoginRefusal::of(&carried(refusal.into())), Some(refusal));

@@ -73,13 +73,10 @@ impl Limit {
     pub fn grows_with_transaction(self) -> bool {
         !matches!(self, Self::DeletedKeys | Self::StreamAnswer)
     }
-}
 
-impl Reject {
-    /// Returns the limit that the request has exceeded, if it is a [`Limit`].
-    #[doc(hidden)]
-    pub fn exceeded(&self) -> Option<Limit> {
-        let Self::TooLarge { what, .. } = self else { return None };
+    /// Returns the limit that a rejected request has exceeded, if it is one of these.
+    pub fn of(reject: &Reject) -> Option<Self> {
+        let Reject::TooLarge { what, .. } = reject else { return None };
         let name = what.split(REMARK).next()?;
         Limit::ALL.into_iter().find(|limit| limit.name() == name)
     }
@@ -97,7 +94,7 @@ mod tests {
             let keys = [&b"a (b)/c"[..]].into_iter();
             for checked in [at_most(limit.name(), 2, 1), at_most_under(limit.name(), 2, 1, keys)] {
                 let stored = encoding::encode(&checked.unwrap_err());
-                assert_eq!(encoding::decode::<Reject>(&stored).unwrap().exceeded(), Some(limit));
+                assert_eq!(Limit::of(&encoding::decode::<Reject>(&stored).unwrap()), Some(limit));
             }
         }
     }
@@ -105,7 +102,7 @@ mod tests {
     #[test]
     fn a_key_in_a_remark_is_not_taken_for_a_limit() {
         let keys = [&b"....operations of one write/"[..]].into_iter();
-        assert_eq!(at_most_under("rows", 2, 1, keys).unwrap_err().exceeded(), None);
+        assert_eq!(Limit::of(&at_most_under("rows", 2, 1, keys).unwrap_err()), None);
     }
 
     #[test]

@@ -92,7 +92,7 @@ impl Transaction {
                 self.conflict = Some(Vec::new())
             }
             Some(ref reject @ Reject::TooLarge { ref what, actual, limit })
-                if reject.exceeded().is_some_and(limits::Limit::grows_with_transaction) =>
+                if limits::Limit::of(reject).is_some_and(limits::Limit::grows_with_transaction) =>
             {
                 let remedy = "split the work into several transactions, narrow or limit the \
                               queries, or read through the client under `tx.outside`";
